@@ -102,6 +102,8 @@ struct World {
     processes: Vec<SimRuntime>,
     faults: Faults,
     guard: bool,
+    /// The longest TTL, which is minutes in a few runs.
+    max_ttl: Duration,
     rules: Rules,
     /// Of runs whose locks have fencing tokens.
     fencing: Option<Plan>,
@@ -186,6 +188,7 @@ impl World {
             faults,
             rules: Rules { broken, guarded: run.guard && faults.breaks(), notice },
             guard: run.guard,
+            max_ttl: if run.seed % 25 == 24 { LONG_TTL } else { MAX_TTL },
             fencing,
             notes: run.seed % 4 == 3,
             sharing: run.seed.is_multiple_of(2),
@@ -225,9 +228,10 @@ impl World {
         while self.state().nemeses > 0 {
             self.runtime.sleep(STEP).await;
         }
-        let bound = self.runtime.elapsed() + PATIENCE;
+        let (patience, aftermath) = (PATIENCE * self.max_ttl, AFTERMATH + self.max_ttl);
+        let bound = self.runtime.elapsed() + patience;
         while !self.all_done() {
-            assert!(self.runtime.elapsed() < bound, "a client waits {PATIENCE:?} after the last fault");
+            assert!(self.runtime.elapsed() < bound, "a client waits {patience:?} after the last fault");
             self.runtime.sleep(STEP).await;
         }
         self.checks().last_look().unwrap_or_else(|what| panic!("{what}"));
@@ -236,13 +240,13 @@ impl World {
             self.assert_no_leftovers();
         }
         // Messages under way arrive, and keys that no client releases expire.
-        self.runtime.sleep(AFTERMATH).await;
+        self.runtime.sleep(aftermath).await;
         for (number, (node, _)) in self.nodes.iter().enumerate() {
             for name in NAMES {
                 let left = node.ttl(name);
                 assert!(
                     left.is_none(),
-                    "{AFTERMATH:?} after the last client, node {number} has {name:?} for {left:?}"
+                    "{aftermath:?} after the last client, node {number} has {name:?} for {left:?}"
                 );
                 assert_eq!(node.note(name), None, "node {number} has a note of {name:?} without a lock");
             }
@@ -261,7 +265,7 @@ impl World {
         let lock = locked.unwrap_or_else(|error| panic!("healthy nodes do not grant a lock: {error}"));
         lock.unlock().await.unwrap_or_else(|error| panic!("healthy nodes do not release a lock: {error}"));
         self.network.close();
-        self.runtime.sleep(AFTERMATH).await;
+        self.runtime.sleep(aftermath).await;
         let left = (self.runtime.tasks(), self.runtime.timers());
         assert_eq!(left, (0, 0), "tasks and timers are left");
         let (requests, most) = (self.network.requests(), self.most_requests());
@@ -295,7 +299,7 @@ impl World {
             builder = builder.fence_quorum(plan.quorum);
         }
         if self.guard {
-            builder = builder.max_ttl(MAX_TTL);
+            builder = builder.max_ttl(self.max_ttl);
         }
         if self.notes {
             builder = builder.note(format!("client {client}"));
@@ -307,7 +311,7 @@ impl World {
     fn most_requests(&self) -> u64 {
         let seconds = self.runtime.elapsed().as_secs();
         let rate = 100 * (self.processes.len() as u64 + 1) * self.nodes.len() as u64;
-        rate * seconds.min(60)
+        rate * seconds.min((PATIENCE * self.max_ttl).as_secs())
     }
 
     /// Checks the state after a step of this process.
@@ -429,10 +433,11 @@ const INSTANTLY: Duration = Duration::from_millis(5);
 /// How long faults are injected at most.
 const STORM: Duration = Duration::from_secs(20);
 const STEP: Duration = Duration::from_millis(50);
-/// How long a client may need to finish after the last fault.
-const PATIENCE: Duration = Duration::from_secs(60);
+const LONG_TTL: Duration = Duration::from_secs(120);
+/// How many of the longest TTLs a client may need to finish after the last fault.
+const PATIENCE: u32 = 12;
 /// How long after the last fault, or after the end of the last client, a key may stay where a release would
 /// get through: pending releases are retried once a second.
 const PROMPTLY: Duration = Duration::from_secs(2);
-/// By then all messages have arrived, and the keys that they left have expired.
-const AFTERMATH: Duration = Duration::from_secs(60);
+/// By then all messages have arrived.
+const AFTERMATH: Duration = Duration::from_secs(55);

@@ -136,7 +136,7 @@ impl Strike {
         self.lose(node);
         backend.shut_down();
         // According to every clock of the run.
-        let delay = clock.in_true_time(millis(MAX_TTL_MILLIS)) * 102 / 100;
+        let delay = clock.in_true_time(self.world.max_ttl) * 102 / 100;
         self.world.runtime.sleep(delay + millis(self.rng.random_range(0..500))).await;
         self.world.checks().lost[node] = None;
         backend.start();
