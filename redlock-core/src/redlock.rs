@@ -288,7 +288,7 @@ impl Redlock {
         let old = old.sharing(parts.shared);
         let takeover = Takeover::new(nodes, old, parts.fence, asked, self.note.clone());
         let claim = takeover.claim();
-        let ticket = waiters.outside(&claim.resources, parts.fence.is_some());
+        let ticket = waiters.ticket(&claim.resources, parts.fence.is_some());
         let take_over = move || async move {
             let won = takeover.decide(start).await?;
             Ok(Lock::new(nodes, won, ttl, &hold, ticket).annotated().await)

@@ -211,7 +211,8 @@ impl LeaseState {
         if !before.over {
             let Claim { resources, token, .. } = &*self.claim;
             if !self.claim.shared {
-                self.ticket().ended(resources, disputed, self.since, self.nodes.now());
+                let now = self.nodes.now();
+                self.ticket().rivals(|rivals| rivals.released(disputed, self.since, now));
             }
             let (manager, clock) = (self.nodes.telemetry(), &**self.nodes.runtime());
             self.telemetry.ended(manager, clock, resources, token, before.valid_until);
@@ -358,7 +359,7 @@ mod tests {
         let nodes = Arc::new(Nodes::new(settings, vec![Box::new(backend)], entropy, None));
         let claim = nodes.claim("a".into(), nodes.ttl(TTL).unwrap(), None, false);
         let valid_until = nodes.now() + TTL;
-        let ticket = Arc::<Waiters>::default().outside(&claim.resources, false);
+        let ticket = Arc::<Waiters>::default().ticket(&claim.resources, false);
         LeaseState::new(nodes.clone(), claim, nodes.now(), valid_until, ticket, None)
     }
 

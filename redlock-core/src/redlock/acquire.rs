@@ -1,12 +1,13 @@
 //! The algorithm.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use crate::{
     error::{Error, LostRound},
     lock::Lock,
     manager::Manager,
     round::{AcquireRound, Bounds, Rollback, WonRound, nodes::Nodes},
+    runtime::rarely,
     telemetry::Verb,
     terms::Terms,
     waiting::Waiting,
@@ -20,11 +21,12 @@ pub(crate) async fn acquire(manager: &Manager, terms: &Terms) -> Result<Lock, Er
     loop {
         match attempt(&manager.nodes, terms, waiting.begin()).await {
             Ok(won) => {
-                let lock = Lock::new(&manager.nodes, won, terms.ttl, &terms.hold, waiting.won());
-                waiting.end(lock.took()).await;
-                return Ok(lock.after(waiting.lost()).annotated().await);
+                let ticket = waiting.won(won.took);
+                let lock = Lock::new(&manager.nodes, won, terms.ttl, &terms.hold, ticket);
+                waiting.hold_readers_back(Duration::ZERO).await;
+                return Ok(lock.after(waiting.attempts.made - 1).annotated().await);
             }
-            Err((rollback, lost)) => waiting.until_next(rollback, lost).await?,
+            Err((rollback, lost)) => rarely(waiting.until_next(rollback, lost)).await?,
         }
     }
 }

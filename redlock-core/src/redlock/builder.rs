@@ -18,7 +18,7 @@ use crate::{
     rules::{
         admission::Admission,
         fence::Fencing,
-        retry::{DelaySource, RetryPolicy},
+        retry::{Delay, RetryPolicy},
         validity::{Drift, Ttl},
     },
     runtime::Runtime,
@@ -162,7 +162,7 @@ impl RedlockBuilder {
         I: IntoIterator<Item = Duration>,
         I::IntoIter: Send + 'static,
     {
-        self.retry.delay = crate::rules::retry::Delay::Custom(DelaySource::new(delays));
+        self.retry.delay = Delay::Custom(Arc::new(move || Box::new(delays().into_iter())));
         self
     }
 

@@ -2,6 +2,7 @@
 
 use std::{
     cmp::Reverse,
+    future::ready,
     mem,
     time::{Duration, Instant},
 };
@@ -18,63 +19,63 @@ use crate::{
     error::{Error, LostRound},
     lock::Lock,
     manager::Manager,
-    queue::Ahead,
     redlock::acquire::acquire,
     resources::Resources,
-    rules::quorum::quorum,
+    round::nodes::Nodes,
+    rules::{quorum::quorum, rivals::Rivals},
     terms::Terms,
-    waiting::{attempts::Attempts, reports::until_one_is_free, turns::Turns},
+    waiting::{Waiting, attempts::Attempts, reports::Reports},
 };
 
 /// Tries the names until one is won. Between its attempts, a call waits until one of them may be free, behind
 /// those of the same manager that want one of the same names, too.
 pub(crate) async fn acquire_one_of(manager: &Manager, terms: &Terms) -> Result<Lock, Error> {
     let (nodes, names) = (&manager.nodes, &terms.resources);
-    let (begun, node_timeout) = (nodes.now(), nodes.locking_timeout(terms.ttl));
-    let attempts = Attempts::new(begun, &terms.retry, node_timeout);
-    let mut search = Search { manager, terms, node_timeout, give_up: attempts.give_up, attempts: 0 };
     // No lock has an empty name. It keeps this line apart from that of a lock on all of the names.
     let line: Resources = names.iter().chain([""]).collect();
-    let join = |now| manager.waiters.join(&line, terms.fenced, now, node_timeout);
-    // Where nobody waits, calls may try at the same time.
-    let ticket = (!terms.retry.is_single()).then(|| join(begun)).filter(|(_, ahead)| *ahead != Ahead::Nobody);
-    let (mut may_try, mut stands_in_line) = (ticket.is_none(), ticket.is_some());
-    let ticket = ticket.map_or_else(|| manager.waiters.outside(&line, terms.fenced), |(ticket, _)| ticket);
-    let mut turns = Turns { nodes, attempts, ticket };
-    let mut next = may_try.then(|| search.any());
-    let mut lost = search.held();
-    loop {
-        if may_try {
-            let begun = nodes.now();
-            lost = match search.attempt(next.take()).await {
-                Err(lost @ Error::Contended(_)) => {
-                    turns.attempts.learn(nodes.now() - begun);
-                    lost
-                }
-                Err(lost @ Error::NoQuorum(_)) => lost,
-                decided => return decided,
-            };
-        }
-        let (has_tried, now) = (mem::replace(&mut may_try, true), nodes.now());
-        let due = match turns.delay(now) {
-            Some(due) => due,
-            None if has_tried => return Err(lost),
-            // Only the nodes can say why there is no lock.
-            None => continue,
-        };
-        if !mem::replace(&mut stands_in_line, true) {
-            turns.ticket = join(now).0;
-        }
-        let reported = async {
-            // Where too few nodes reply, the names may be free, and only time helps.
-            if matches!(lost, Error::Contended(_)) {
-                next = until_one_is_free(manager, names, terms.fenced).await;
-            }
-            next.is_some()
-        };
-        turns.until_reported(due, reported).await;
-        turns.begin(nodes.now());
+    let mut waiting = Waiting::new(nodes, terms, manager.waiters.ticket(&line, terms.fenced));
+    let Attempts { node_timeout, give_up, .. } = waiting.attempts;
+    let mut search = Search { manager, terms, node_timeout, give_up, attempts: 0 };
+    let mut stands_in_line = !terms.retry.is_single() && waiting.ticket.join(waiting.begun, node_timeout);
+    let mut next = None;
+    if !stands_in_line {
+        // Where nobody waits, calls may try at the same time.
+        drop(waiting.ticket.take());
+        next = Some(search.any());
+    } else if waiting.has_delay() {
+        waiting.wait(until_one_is_free(nodes, terms, &mut next)).await;
     }
+    loop {
+        let lost = match search.attempt(next.take()).await {
+            Err(lost @ (Error::Contended(_) | Error::NoQuorum(_))) => lost,
+            decided => return decided,
+        };
+        let (are_held, now) = (matches!(lost, Error::Contended(_)), nodes.now());
+        if are_held {
+            waiting.attempts.learn(now - waiting.begun);
+        }
+        if !waiting.has_delay() {
+            return Err(lost);
+        }
+        if !mem::replace(&mut stands_in_line, true) {
+            waiting.ticket.join(now, node_timeout);
+        }
+        waiting.attempts.delays.grow(true);
+        // Where too few nodes reply, the names may be free, and only time helps.
+        waiting.wait(async { are_held && until_one_is_free(nodes, terms, &mut next).await }).await;
+    }
+}
+
+/// Waits for the first name that may be `free`. Returns `false` if too few nodes can tell.
+async fn until_one_is_free(nodes: &Nodes, terms: &Terms, free: &mut Option<Resources>) -> bool {
+    let until_free = |name: Resources| async move {
+        let reports = Reports::new(nodes, &name, terms.fenced);
+        // Of several names, some are extended all the time.
+        reports.until_free(&[], &mut Rivals::default(), false).await.then_some(name)
+    };
+    let watching: FuturesUnordered<_> = terms.resources.iter().map(Resources::from).map(until_free).collect();
+    *free = watching.filter_map(ready).next().await;
+    free.is_some()
 }
 
 /// The attempts of one call.

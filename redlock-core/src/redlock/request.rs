@@ -11,7 +11,7 @@ use crate::{
     manager::Manager,
     redlock::{acquire::acquire, one_of::acquire_one_of},
     resources::Resources,
-    rules::retry::{Delay, DelaySource, RetryPolicy},
+    rules::retry::{Delay, RetryPolicy},
     runtime::rarely,
     telemetry::{Call, Kind, Outcome},
     terms::{Options, Terms},
@@ -87,7 +87,7 @@ impl<R> LockRequest<R> {
         I: IntoIterator<Item = Duration>,
         I::IntoIter: Send + 'static,
     {
-        self.options.retry.delay = Delay::Custom(DelaySource::new(delays));
+        self.options.retry.delay = Delay::Custom(Arc::new(move || Box::new(delays().into_iter())));
         self.options.sets_delays = true;
         self
     }

@@ -115,6 +115,11 @@ impl Nodes {
         self.with_entropy(|rng| rng.random_range(0..=width))
     }
 
+    /// A random time up to `most`.
+    pub(crate) fn draw_time(&self, most: Duration) -> Duration {
+        Duration::from_nanos(self.draw(u64::try_from(most.as_nanos()).unwrap_or(u64::MAX)))
+    }
+
     pub(crate) fn ttl(&self, ttl: Duration) -> Result<Ttl, InvalidRequest> {
         self.settings.ttl(ttl)
     }

@@ -2,8 +2,7 @@
 
 use std::{fmt, sync::Arc, time::Duration};
 
-/// How failed attempts are retried. The default is 3 retries (4 attempts in all), each after 200 ms +- 100
-/// ms.
+/// How failed attempts are retried. The default is 3 retries, each after 200 ms +- 100 ms.
 #[derive(Clone, Debug)]
 pub(crate) struct RetryPolicy {
     /// The number of attempts after the first; `None` is no limit.
@@ -20,12 +19,6 @@ impl RetryPolicy {
     pub(crate) fn is_single(&self) -> bool {
         self.count == Some(0)
     }
-
-    /// The retries of one call of `lock`, from the beginning.
-    pub(crate) fn start(&self) -> Retries {
-        let custom = if let Delay::Custom(DelaySource(source)) = &self.delay { Some(source()) } else { None };
-        Retries { policy: self.clone(), custom, last: None }
-    }
 }
 
 impl Default for RetryPolicy {
@@ -34,229 +27,135 @@ impl Default for RetryPolicy {
     }
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) enum Delay {
-    /// [`USUAL_DELAY`] +- [`USUAL_JITTER`]. It may grow in a call that may wait for long.
+    /// [`USUAL_DELAY`] +- [`USUAL_JITTER`]. It may grow in a call without a retry count.
     Usual,
     /// Uniform in `delay - jitter ..= delay + jitter`, never below zero.
-    Fixed {
-        delay: Duration,
-        jitter: Duration,
-    },
-    Custom(DelaySource),
-}
-
-impl Delay {
-    /// Changes the fixed delay; in place of a custom one, with the default jitter.
-    pub(crate) fn set_delay(&mut self, to: Duration) {
-        *self.fixed().0 = to;
-    }
-
-    /// Changes the jitter; in place of a custom delay, with the default delay.
-    pub(crate) fn set_jitter(&mut self, to: Duration) {
-        *self.fixed().1 = to;
-    }
-
-    fn fixed(&mut self) -> (&mut Duration, &mut Duration) {
-        if !matches!(self, Self::Fixed { .. }) {
-            *self = Self::Fixed { delay: USUAL_DELAY, jitter: USUAL_JITTER };
-        }
-        match self {
-            Self::Fixed { delay, jitter } => (delay, jitter),
-            Self::Usual | Self::Custom(_) => unreachable!("replaced above"),
-        }
-    }
+    Fixed { delay: Duration, jitter: Duration },
+    /// A new iterator for each call.
+    Custom(Arc<dyn Fn() -> BoxedDelays + Send + Sync>),
 }
 
 type BoxedDelays = Box<dyn Iterator<Item = Duration> + Send>;
 
-/// Makes a new iterator of delays for each call of `lock`.
-#[derive(Clone)]
-pub(crate) struct DelaySource(Arc<dyn Fn() -> BoxedDelays + Send + Sync>);
+impl Delay {
+    pub(crate) fn set_delay(&mut self, delay: Duration) {
+        *self = Self::Fixed { delay, jitter: self.fixed().1 };
+    }
 
-impl DelaySource {
-    pub(crate) fn new<F, I>(source: F) -> Self
-    where
-        F: Fn() -> I + Send + Sync + 'static,
-        I: IntoIterator<Item = Duration>,
-        I::IntoIter: Send + 'static,
-    {
-        Self(Arc::new(move || Box::new(source().into_iter())))
+    pub(crate) fn set_jitter(&mut self, jitter: Duration) {
+        *self = Self::Fixed { delay: self.fixed().0, jitter };
+    }
+
+    /// The delay and the jitter that were set, or the usual ones.
+    fn fixed(&self) -> (Duration, Duration) {
+        if let Self::Fixed { delay, jitter } = *self { (delay, jitter) } else { (USUAL_DELAY, USUAL_JITTER) }
     }
 }
 
-impl fmt::Debug for DelaySource {
+impl fmt::Debug for Delay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("DelaySource")
+        let (delay, jitter) = self.fixed();
+        if let Self::Custom(_) = self { f.write_str("Custom") } else { write!(f, "{delay:?} +- {jitter:?}") }
     }
 }
 
-/// The retries of one call of `lock`.
-pub(crate) struct Retries {
-    /// With those that are left.
-    policy: RetryPolicy,
+/// The delays of one call.
+pub(crate) struct Delays<'a> {
+    policy: &'a RetryPolicy,
+    left: Option<u32>,
     custom: Option<BoxedDelays>,
-    /// Of the custom ones.
-    last: Option<Duration>,
+    /// The next one, before its jitter.
+    next: Option<Duration>,
+    factor: u32,
 }
 
-impl Retries {
+impl<'a> Delays<'a> {
+    pub(crate) fn new(policy: &'a RetryPolicy) -> Self {
+        let mut custom = if let Delay::Custom(source) = &policy.delay { Some(source()) } else { None };
+        let next = custom.as_mut().map_or(Some(policy.delay.fixed().0), Iterator::next);
+        Self { policy, left: policy.count, custom, next, factor: 1 }
+    }
+
+    pub(crate) fn are_over(&self) -> bool {
+        self.left == Some(0) || self.next.is_none()
+    }
+
     /// Whether there is always another one. Delays of the user may end.
     pub(crate) fn are_endless(&self) -> bool {
-        self.policy.count.is_none() && self.custom.is_none()
+        self.left.is_none() && self.custom.is_none()
     }
 
-    /// The delay before the next attempt; `None` when there is none.
-    pub(crate) fn next(&mut self) -> Option<RetryDelay> {
-        let RetryPolicy { count, delay, repeats_last, .. } = &mut self.policy;
-        if let Some(left) = count {
-            *left = left.checked_sub(1)?;
+    /// Doubles the delays to come, unless the user has set or counted them; with `false`, they are as at
+    /// first again. Returns whether they had grown.
+    pub(crate) fn grow(&mut self, yes: bool) -> bool {
+        let grows = yes && self.left.is_none() && matches!(self.policy.delay, Delay::Usual);
+        let had_grown = self.factor > 1;
+        self.factor = if grows { MAX_FACTOR.min(2 * self.factor) } else { 1 };
+        had_grown
+    }
+
+    /// The delay before the next attempt. `draw` returns a random time up to its argument.
+    pub(crate) fn next(&mut self, draw: impl FnOnce(Duration) -> Duration) -> Option<Duration> {
+        let mut delay = self.next.filter(|_| !self.are_over())?;
+        self.left = self.left.map(|left| left - 1);
+        if let Some(custom) = &mut self.custom {
+            self.next = custom.next().or(self.policy.repeats_last.then_some(delay));
+        } else {
+            let jitter = self.policy.delay.fixed().1.min(MAX_JITTER);
+            delay = delay.saturating_add(draw(2 * jitter)).saturating_sub(jitter);
         }
-        let grows = matches!(delay, Delay::Usual) && count.is_none();
-        let (delay, jitter) = match delay {
-            Delay::Usual => (USUAL_DELAY, Some(USUAL_JITTER)),
-            Delay::Fixed { delay, jitter } => (*delay, Some(*jitter)),
-            Delay::Custom(_) => {
-                let next = self.custom.as_mut().and_then(Iterator::next);
-                self.last = next.or_else(|| self.last.filter(|_| *repeats_last));
-                (self.last?, None)
-            }
-        };
-        Some(RetryDelay { delay, jitter, grows })
+        Some(delay.max(MIN_DELAY).saturating_mul(self.factor))
     }
-}
-
-/// The delay before an attempt. Its jitter is drawn only when the attempt follows.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RetryDelay {
-    delay: Duration,
-    jitter: Option<Duration>,
-    /// Whether it may be longer where nodes report what a call waits for.
-    pub(crate) grows: bool,
-}
-
-impl RetryDelay {
-    /// Never below [`MIN_DELAY`]. `draw` returns a random number from 0 to its argument.
-    pub(crate) fn draw(self, draw: impl FnOnce(u64) -> u64) -> Duration {
-        self.jitter.map_or(self.delay, |jitter| jittered(self.delay, jitter, draw)).max(MIN_DELAY)
-    }
-}
-
-fn jittered(delay: Duration, jitter: Duration, draw: impl FnOnce(u64) -> u64) -> Duration {
-    // Beyond the range of a draw, 292 years, the ends of the interval exceed any wait.
-    let jitter = jitter.min(MAX_JITTER);
-    let width = u64::try_from(jitter.as_nanos().saturating_mul(2)).unwrap_or(u64::MAX);
-    let extra = Duration::from_nanos(draw(width));
-    if extra < jitter { delay.saturating_sub(jitter - extra) } else { delay.saturating_add(extra - jitter) }
 }
 
 pub(crate) const USUAL_DELAY: Duration = Duration::from_millis(200);
 const USUAL_JITTER: Duration = Duration::from_millis(100);
+/// The usual delay grows up to 3.2 s.
+const MAX_FACTOR: u32 = 16;
+/// Half of the range of a draw: 292 years, which exceed any wait.
 const MAX_JITTER: Duration = Duration::from_nanos(u64::MAX / 2);
-
 /// Keeps a policy without delays from spinning: a round on an in-process node may take no time at all.
 pub(crate) const MIN_DELAY: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-    use rand::{RngExt, rand_core::UnwrapErr, rngs::SysRng};
-
     use super::*;
-    use crate::rules::validity::MAX_TTL;
-
-    fn all(policy: &RetryPolicy) -> Vec<Duration> {
-        let mut retries = policy.start();
-        let mut rng = UnwrapErr(SysRng);
-        let draw = |delay: RetryDelay| delay.draw(|width| rng.random_range(0..=width));
-        std::iter::from_fn(|| retries.next()).map(draw).take(1_000).collect()
-    }
-
-    fn millis(millis: u64) -> Duration {
-        Duration::from_millis(millis)
-    }
 
     #[test]
-    fn the_default_is_three_retries_of_200_ms_give_or_take_100() {
-        for _ in 0..200 {
-            let delays = all(&RetryPolicy::default());
-            assert_eq!(delays.len(), 3);
-            assert!(delays.iter().all(|delay| (millis(100)..=millis(300)).contains(delay)), "{delays:?}");
-        }
-    }
-
-    #[test]
-    fn jitter_reaches_both_ends() {
-        assert_eq!(jittered(millis(200), millis(100), |_| 0), millis(100));
-        assert_eq!(jittered(millis(200), millis(100), |width| width), millis(300));
-    }
-
-    #[test]
-    fn endless_jitter_reaches_both_ends_too() {
-        for jitter in [Duration::MAX, Duration::from_nanos(u64::MAX)] {
-            assert_eq!(jittered(millis(200), jitter, |_| 0), Duration::ZERO);
-            assert_eq!(jittered(millis(200), jitter, |width| width / 2), millis(200));
-            assert!(jittered(millis(200), jitter, |width| width) > MAX_TTL);
-        }
-        assert_eq!(jittered(Duration::MAX, millis(100), |width| width), Duration::MAX);
-        assert_eq!(jittered(Duration::MAX, millis(100), |_| 0), Duration::MAX - millis(100));
-    }
-
-    #[test]
-    fn zero_is_no_retry_and_none_is_no_limit() {
-        let mut policy = RetryPolicy { count: Some(0), ..RetryPolicy::default() };
-        assert_eq!(all(&policy), []);
-        assert!(policy.is_single());
-        policy.count = None;
-        assert_eq!(all(&policy).len(), 1_000);
-        assert!(!policy.is_single());
-    }
-
-    #[test]
-    fn custom_delays_start_afresh_and_end_with_their_iterator() {
-        let doubling = || (0..4).map(|power| millis(50 << power));
-        let policy = RetryPolicy {
-            count: None,
-            delay: Delay::Custom(DelaySource::new(doubling)),
-            ..RetryPolicy::default()
-        };
-        for _ in 0..2 {
-            assert_eq!(all(&policy), [millis(50), millis(100), millis(200), millis(400)]);
-        }
-        let two = RetryPolicy { count: Some(2), ..policy.clone() };
-        assert_eq!(all(&two), [millis(50), millis(100)]);
-        let endless = all(&RetryPolicy { repeats_last: true, ..policy });
-        assert_eq!((endless.len(), endless[3], endless[999]), (1_000, millis(400), millis(400)));
-    }
-
-    #[test]
-    fn no_delay_is_a_millisecond() {
-        let delay = Delay::Fixed { delay: Duration::ZERO, jitter: Duration::ZERO };
-        let policy = RetryPolicy { count: Some(2), delay, ..RetryPolicy::default() };
-        assert_eq!(all(&policy), [MIN_DELAY; 2]);
-    }
-
-    #[test]
-    fn setting_a_fixed_delay_or_jitter_replaces_custom_delays() {
-        let custom = Delay::Custom(DelaySource::new(|| [millis(1)]));
-        let mut delay = custom.clone();
-        delay.set_delay(millis(5));
-        assert!(
-            matches!(delay, Delay::Fixed { delay, jitter } if delay == millis(5) && jitter == millis(100))
-        );
-        let mut delay = custom;
-        delay.set_jitter(millis(5));
-        assert!(
-            matches!(delay, Delay::Fixed { delay, jitter } if delay == millis(200) && jitter == millis(5))
-        );
-    }
-
-    proptest! {
-        #[test]
-        fn jitter_stays_within_its_bounds(delay: Duration, jitter: Duration) {
-            let got = jittered(delay, jitter, |width| UnwrapErr(SysRng).random_range(0..=width));
-            prop_assert!(got >= delay.saturating_sub(jitter));
-            prop_assert!(got <= delay.saturating_add(jitter));
+    fn each_policy_has_its_delays_at_both_ends_of_the_jitter() {
+        let ms = Duration::from_millis;
+        let fixed = |delay, jitter| Delay::Fixed { delay, jitter };
+        let custom = Delay::Custom(Arc::new(move || Box::new([ms(50), ms(70)].into_iter())));
+        let [mut delay_set, mut jitter_set] = [custom.clone(), custom.clone()];
+        delay_set.set_delay(ms(150));
+        jitter_set.set_jitter(ms(5));
+        let (most, ages) = (Duration::MAX.as_millis(), MAX_JITTER.as_millis());
+        for (count, delay, repeats_last, shortest, longest) in [
+            (RetryPolicy::default().count, Delay::Usual, false, &[100; 3][..], &[300; 3][..]),
+            (Some(0), Delay::Usual, false, &[], &[]),
+            (
+                None,
+                Delay::Usual,
+                false,
+                &[100, 200, 400, 800, 1_600, 1_600],
+                &[300, 600, 1_200, 2_400, 4_800, 4_800],
+            ),
+            (None, delay_set, false, &[50; 6], &[250; 6]),
+            (Some(1), jitter_set, false, &[195], &[205]),
+            (Some(1), fixed(ms(0), ms(0)), false, &[1], &[1]),
+            (Some(1), fixed(ms(200), Duration::MAX), false, &[1], &[200 + ages]),
+            (Some(1), fixed(Duration::MAX, ms(100)), false, &[most - 100], &[most - 100]),
+            (None, custom.clone(), false, &[50, 70], &[50, 70]),
+            (Some(3), custom, true, &[50, 70, 70], &[50, 70, 70]),
+        ] {
+            let policy = RetryPolicy { count, delay, repeats_last, acquire_timeout: None };
+            for (end, expected) in [(0, shortest), (1, longest)] {
+                let mut delays = Delays::new(&policy);
+                let all = (0..6).map_while(|_| (delays.next(|most| most * end), delays.grow(true)).0);
+                assert_eq!(all.map(|delay| delay.as_millis()).collect::<Vec<_>>(), expected, "{policy:?}");
+            }
         }
     }
 }

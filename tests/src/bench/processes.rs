@@ -45,7 +45,22 @@ pub(crate) fn turns(plan: &Plan) -> Vec<Line> {
         Line::new(format!("{who}: total time, relative to one alone"), "", walls),
         Line::new(format!("{who}: wait (p99), relative to a turn of each other process"), "", waits),
         Line::new(format!("{who}: attempts for each lock"), "", attempts),
+        shares(plan, &mut workers[..2]),
+        shares(plan, &mut workers[..4]),
     ]
+}
+
+fn shares(plan: &Plan, workers: &mut [Worker]) -> Line {
+    let number = workers.len();
+    let share = |round| {
+        let order = Order::Loop { resource: format!("{number}:{round}"), time: Duration::from_secs(3) };
+        workers.iter_mut().for_each(|worker| worker.tell(&order));
+        let mut turns: Vec<f64> = workers.iter_mut().map(Worker::reply).collect();
+        turns.sort_by(f64::total_cmp);
+        turns[0] / turns[number - 1]
+    };
+    let what = format!("{number} processes in a loop for 3 s: fewest turns of one, relative to most");
+    Line::new(what, "", (0..plan.rounds).map(share).collect())
 }
 
 pub(crate) fn hand_over(plan: &Plan) -> Vec<Line> {

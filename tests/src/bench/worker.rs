@@ -24,6 +24,8 @@ use crate::{adapter::Adapter, chaos::now};
 pub(crate) enum Order {
     /// Locks and unlocks this often, and holds it for a millisecond each time. The reply is [`Turns`].
     Turns { resource: String, turns: usize },
+    /// The same for so long. The reply is the number of turns.
+    Loop { resource: String, time: Duration },
     /// Acquires a lock and keeps it. The reply is the instant at which it had the lock.
     Lock,
     /// Releases it. The reply is the instant before that.
@@ -104,6 +106,13 @@ async fn work(urls: Vec<String>) {
     while let Some(Ok(order)) = orders.next().await {
         let reply = match serde_json::from_str(&order).expect("an order") {
             Order::Turns { resource, turns } => json(&take_turns(&redlock, &resource, turns).await),
+            Order::Loop { resource, time } => {
+                let (start, mut turns) = (Instant::now(), 0);
+                while start.elapsed() < time {
+                    turns += take_turns(&redlock, &resource, 1).await.waits.len();
+                }
+                json(&turns)
+            }
             Order::Lock => {
                 kept = plain(&redlock, "handed over").retry_forever().await.ok();
                 json(&now())

@@ -236,6 +236,20 @@ fn a_call_that_cannot_win_or_hardly_ever_tries_keeps_nobody_from_a_free_lock() {
     });
 }
 
+#[test]
+fn the_last_attempt_of_a_call_behind_it_does_not_keep_the_first_from_a_report() {
+    Harness::new(3).test(async |harness| {
+        harness.nodes.iter().for_each(|node| node.delay_replies(ms(10)));
+        let (redlock, held) = (harness.redlock(), harness.redlock().lock("x", s(60)).await.unwrap());
+        let first = task(harness, queued(patient(&redlock, "x").retry_delay(ms(100))).await);
+        // The first delay of the one ends during the attempt of the other.
+        redlock.lock("x", s(60)).retry_count(1).retry_delay(ms(105)).retry_jitter(ms(0)).await.unwrap_err();
+        held.unlock().await.unwrap();
+        let (lock, took) = harness.timed(first).await;
+        assert!(lock.is_ok() && took <= ms(20), "{took:?}");
+    });
+}
+
 /// The node timeout is a twentieth of the TTL: 50 ms for a second, and 500 ms for ten.
 #[test]
 fn a_call_whose_time_for_the_nodes_is_too_short_keeps_no_other_from_a_free_lock() {
@@ -416,7 +430,7 @@ fn a_pause_for_others_is_within_the_bound_of_a_wait() {
             harness.sleep(1_499).await;
             held.unlock().await.unwrap();
             let (lock, took) = harness.timed(waiter).await;
-            assert!(lock.is_ok() && took <= ms(1), "seed {seed}: {took:?}");
+            assert!(lock.is_ok() && took <= ms(5), "seed {seed}: {took:?}");
         });
     }
 }

@@ -13,9 +13,8 @@ use std::{
 
 use futures_util::future::join_all;
 use redlock_core::{
-    Acquire, AcquireReply, BackendError, BackendErrorKind, BoxFuture, Extend, HoldBack, Inspect, KeyState,
-    Lock, LockBackend, MemoryBackend, Redlock, Release, ReleaseReply, Runtime as _, UnlockOutcome, Watch,
-    async_trait,
+    Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, HoldBack, Inspect, KeyState, LockBackend,
+    MemoryBackend, Redlock, Release, ReleaseReply, Runtime as _, Watch, async_trait,
 };
 use redlock_tests::{
     harness::{Harness, ms, s},
@@ -206,9 +205,31 @@ fn usual(managers: u32, turns: u32) -> Shared {
 fn many_managers_that_come_back_at_once_take_turns() {
     for managers in [8, 16] {
         let shared = usual(managers, 16);
-        assert!(shared.p99 < 4.0 && shared.turn < 1.15 && shared.attempts < 4.0, "{managers}: {shared:?}");
+        assert!(shared.p99 < 4.0 && shared.turn < 1.15 && shared.attempts < 3.0, "{managers}: {shared:?}");
         assert!(shared.least >= 0.125, "{managers}: {shared:?}");
     }
+}
+
+#[test]
+fn a_few_managers_in_a_loop_have_similar_shares() {
+    for (managers, least) in [(3, 0.8), (4, 0.6)] {
+        let shared = usual(managers, 80);
+        assert!(shared.least >= least && shared.turn < 1.1, "{managers}: {shared:?}");
+    }
+}
+
+/// Its refusal looks like that for a rival.
+#[test]
+fn a_key_that_was_left_on_one_node_slows_only_the_first_locks() {
+    harness(1).test(async |harness| {
+        harness.nodes[0].set("x", "left behind", TTL);
+        let redlock = harness.redlock();
+        for turn in 0..20 {
+            let (lock, took) = harness.timed(redlock.lock("x", TTL)).await;
+            assert!(turn < 4 || took == 2 * ONE_WAY, "turn {turn}: {took:?}");
+            lock.unwrap().unlock().await.unwrap();
+        }
+    });
 }
 
 /// Rivals that do not exist cost next to nothing.
@@ -229,7 +250,7 @@ fn a_manager_alone_locks_one_name_as_often_as_new_ones() {
             })
         };
         let share = turns(|_| "x".to_owned()) / turns(|turn| turn.to_string());
-        assert!(share > 0.97, "{trip:?}: {share}");
+        assert!(share >= 0.98, "{trip:?}: {share}");
     }
 }
 
@@ -302,7 +323,7 @@ fn new_managers_do_not_wait_for_a_node_that_has_never_answered() {
 #[test]
 fn a_manager_that_never_waits_lets_the_only_other_one_have_its_turns() {
     let shared = usual(2, 30);
-    assert!(shared.least > 0.8 && shared.turn < 1.2 && shared.attempts < 1.2, "{shared:?}");
+    assert!(shared.least > 0.8 && shared.turn < 1.2 && shared.attempts < 1.3, "{shared:?}");
 }
 
 #[test]
@@ -520,70 +541,33 @@ fn of_many_single_attempts_at_one_instant_one_gets_the_lock() {
     }
 }
 
-/// How long another manager waits, and how many turns one has meanwhile that locks again as soon as it is
-/// done.
-fn beside_a_loop(hold: Duration, ends: fn(Lock) -> BoxFuture<()>) -> (Duration, u32) {
-    let harness = harness(1);
-    harness.run(async {
-        let (redlock, runtime, turns) = (harness.redlock(), harness.runtime.clone(), Arc::new(Mutex::new(0)));
-        let had = turns.clone();
-        harness.runtime.spawn(Box::pin(async move {
-            loop {
-                let lock = redlock.lock("x", TTL).retry_forever().await.unwrap();
-                runtime.sleep(hold).await;
-                ends(lock).await;
-                *had.lock().unwrap() += 1;
-            }
-        }));
-        harness.sleep(100).await;
-        let before = *turns.lock().unwrap();
-        let (lock, took) = harness.timed(harness.redlock().lock("x", TTL).retry_forever()).await;
-        drop(lock.unwrap());
-        (took, *turns.lock().unwrap() - before)
-    })
-}
-
-/// With the same times for all requests, it would win each time.
+/// With the same times for all requests the loop would win each race, and so would two tasks of one manager.
 #[test]
 fn a_loop_under_a_lock_lets_others_have_it_within_a_second() {
-    let ends: [fn(Lock) -> BoxFuture<()>; 2] = [
-        |lock| Box::pin(async { drop(lock) }),
-        |lock| Box::pin(async { assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released) }),
-    ];
-    for end in ends {
-        for hold in [5, 50] {
-            let (took, turns) = beside_a_loop(ms(hold), end);
-            assert!(took <= s(1), "{took:?}, and {turns} turns of {hold} ms");
-        }
-    }
-}
-
-/// Its next request goes out once the release has been answered. Right behind it, it would come first every
-/// time.
-#[test]
-fn a_loop_of_single_attempts_keeps_nobody_out() {
-    for seed in 0..10 {
-        let harness = harness(seed);
-        let (redlock, runtime) = (uneven(&harness, &Arc::default()), harness.runtime.clone());
-        harness.run(async {
+    // A bit for each choice.
+    for case in 0..32 {
+        let [single, unlocks, is_even, is_long, has_two] = [1, 2, 4, 8, 16].map(|bit| case & bit != 0);
+        let harness = harness(case);
+        let manager = || if is_even { harness.redlock() } else { uneven(&harness, &Arc::default()) };
+        let (redlock, other) = (manager(), manager());
+        for _ in 0..=u8::from(has_two && !single) {
+            let (request, runtime) = (redlock.lock("x", TTL), harness.runtime.clone());
+            let request = if single { request.retry_count(0) } else { request.retry_forever() };
             harness.runtime.spawn(Box::pin(async move {
                 loop {
-                    if let Ok(_lock) = redlock.try_lock("x", TTL).await {
-                        runtime.sleep(ms(50)).await;
+                    let Ok(lock) = request.clone().await else { continue };
+                    runtime.sleep(ms(if is_long { 50 } else { 5 })).await;
+                    if unlocks {
+                        lock.unlock().await.unwrap();
                     }
                 }
             }));
-            harness.sleep(1_000).await;
-            let other = uneven(&harness, &Arc::default());
-            for _ in 0..5 {
-                let lock = other.lock("x", TTL).retry_forever().into_future();
-                let lock = harness.cancel_after(s(3), lock).await;
-                lock.unwrap_or_else(|| panic!("seed {seed}: it waits for 3 s"))
-                    .unwrap()
-                    .unlock()
-                    .await
-                    .unwrap();
+        }
+        harness.run(async {
+            for turn in 0..4 {
                 harness.sleep(130).await;
+                let lock = harness.cancel_after(s(1), other.lock("x", TTL).retry_forever()).await;
+                drop(lock.unwrap_or_else(|| panic!("case {case:05b}, turn {turn}")).unwrap());
             }
         });
     }

@@ -232,6 +232,8 @@ fn using_has_the_options_of_a_lock() {
         assert!(matches!(result, Err(Error::Contended(_))), "{result:?}");
         assert!((ms(4_900)..=s(5)).contains(&took), "{took:?}");
         other.unlock().await.unwrap();
+        // The pause after a long hold passes.
+        harness.sleep(10).await;
 
         let (runtime, ttl) = (harness.runtime.clone(), s(1));
         let held = redlock.using("x", ttl, |_| async move { runtime.sleep(s(60)).await }).max_hold(s(5));
