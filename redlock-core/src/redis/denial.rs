@@ -38,7 +38,8 @@ pub(super) fn in_every_form(error: &BackendError) -> BackendError {
 const HINT: &str = "a lock needs EVAL, or, for one resource, SET and one of DELIFEQ and DELEX";
 const SENTINEL: &str =
     "this is a Sentinel: use the address of its master, `open_sentinel` or `redis-sentinel://`";
-const DENIALS: [&str; 3] = ["unknown command", "syntax error", "wrong number of arguments"];
+const DENIALS: [&str; 4] =
+    ["unknown command", "syntax error", "wrong number of arguments", "could not find scripting engine"];
 
 #[cfg(test)]
 mod tests {
@@ -53,6 +54,7 @@ mod tests {
             ("NOPERM No permissions to access a key", false),
             ("ERR unknown command 'EVAL'", true),
             ("ERR syntax error", true),
+            ("ERR Could not find scripting engine 'lua'", true),
             ("LOADING x", false),
             ("upstream failure", false),
         ] {

@@ -172,7 +172,7 @@ const TRANSIENT: [&str; 13] = [
 /// `FENCE` is that of our scripts: what is stored at a counter's key is none, or no number is left. They have
 /// written nothing.
 const PERMANENT: [&str; 7] = ["NOAUTH", "WRONGPASS", "NOPERM", "CROSSSLOT", "WRONGTYPE", "NOPROTO", "FENCE"];
-const PERMANENT_TEXTS: [&str; 16] = [
+const PERMANENT_TEXTS: [&str; 17] = [
     // Before a login, a server reads only short commands.
     "protocol error: unauthenticated",
     "unknown command",
@@ -187,6 +187,8 @@ const PERMANENT_TEXTS: [&str; 16] = [
     "user executing the script",
     "acl failure in script",
     "cluster support disabled",
+    // Valkey without its module for Lua.
+    "could not find scripting engine",
     // A Cluster has one database.
     "not allowed in cluster mode",
     // `DELEX` has no code for a key of another type.
