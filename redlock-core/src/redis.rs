@@ -25,6 +25,7 @@ mod denial;
 mod dialect;
 mod error;
 mod info;
+mod known_server;
 mod link;
 mod node;
 pub(crate) mod node_url;

@@ -32,7 +32,7 @@ impl Token {
             bytes.iter_mut().zip(now().as_nanos().to_le_bytes()).for_each(|(byte, time)| *byte ^= time);
         }
         let digits = bytes.map(|byte| [byte >> 4, byte & 0xf].map(|nibble| DIGITS[usize::from(nibble)]));
-        Self(String::from_utf8_lossy(digits.as_flattened()).into())
+        Self(str::from_utf8(digits.as_flattened()).expect("hex digits").into())
     }
 
     /// The text with this token, or more than its prefix, cut to that; `None` when it has neither.

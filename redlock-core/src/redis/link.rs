@@ -4,10 +4,7 @@ use std::{
     mem,
     panic::AssertUnwindSafe,
     pin::pin,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Waker},
     time::{Duration, Instant},
 };
@@ -22,9 +19,9 @@ use super::{
     command::Command,
     dialect::Dialect,
     error::{Connection, classify, of_single_server},
+    known_server::{KnownServer, now},
     reconnect::Reconnect,
     reply::Value,
-    server_probe::{ServerProbe, now},
     watcher::Watcher,
 };
 use crate::{
@@ -91,11 +88,8 @@ pub(super) struct Link<C: ClientConnection> {
     connect: Option<Connect<C>>,
     pub(super) leads_to: LeadsTo,
     state: Mutex<State<C>>,
-    /// As `made` in the state, to be read by each request.
-    made: AtomicU64,
     /// Held by an attempt to connect that is late, so that there are never more than two.
     late: futures_util::lock::Mutex<()>,
-    pub(super) probe: ServerProbe,
     pub(super) dialect: Dialect,
     pub(super) watcher: Option<Arc<Watcher>>,
 }
@@ -116,6 +110,9 @@ struct State<C: ClientConnection> {
     line: Line<C>,
     /// How many connections have been made: the number of the present one.
     made: u64,
+    /// What is known over that one, and what requests learn that wait for the next.
+    server: Arc<KnownServer>,
+    next_server: Arc<KnownServer>,
     reconnect: Reconnect,
     /// Replies over this connection, and over those before it, may belong to other requests.
     out_of_step: u64,
@@ -176,15 +173,27 @@ impl<C: ClientConnection> Link<C> {
         leads_to: LeadsTo,
         watcher: Option<Arc<Watcher>>,
     ) -> Self {
-        let state = State { line, made, reconnect: Reconnect::new(), out_of_step: NONE, failure: None };
+        let (server, reconnect) = (Arc::<KnownServer>::default(), Reconnect::new());
+        let next_server = server.successor();
+        let state = State { line, made, server, next_server, reconnect, out_of_step: NONE, failure: None };
         let dialect = if leads_to == LeadsTo::Cluster { Dialect::scripts() } else { Dialect::new() };
-        let (state, made, probe) = (Mutex::new(state), AtomicU64::new(made), ServerProbe::new());
-        Self { connect, leads_to, state, made, late: Default::default(), probe, dialect, watcher }
+        Self { connect, leads_to, state: Mutex::new(state), late: Default::default(), dialect, watcher }
     }
 
-    /// How many connections have been made. One of the user's counts as the first.
-    pub(super) fn made(&self) -> u64 {
-        self.made.load(Ordering::Acquire)
+    /// A connection of the user's counts as made.
+    pub(super) fn has_connected(&self) -> bool {
+        self.state().made > 0
+    }
+
+    /// Reads what is known of the server behind the last connection that was made.
+    pub(super) fn server<T>(&self, read: impl FnOnce(&Arc<KnownServer>) -> T) -> T {
+        read(&self.state().server)
+    }
+
+    /// The server that a command would reach: behind the open connection, or else behind the next one.
+    pub(super) fn destination(&self) -> Arc<KnownServer> {
+        let state = self.state();
+        if let Line::Open(_) = state.line { &state.server } else { &state.next_server }.clone()
     }
 
     /// Whether the connections are those of the user.
@@ -232,12 +241,13 @@ impl<C: ClientConnection> Link<C> {
         }
     }
 
-    /// Returns what sends a command when it is polled, or waits for a connection. `pack` gets the number of
-    /// the connection that takes the command, if there is one.
+    /// Returns what sends a command when it is polled, or waits for a connection. `pack` is told whether the
+    /// server behind that connection has the script with this `hash`.
     pub(super) fn begin(
         self: &Arc<Self>,
         deadline: Deadline,
-        pack: impl FnOnce(Option<u64>) -> C::Packed,
+        hash: Option<&str>,
+        pack: impl FnOnce(bool) -> C::Packed,
     ) -> Begun {
         let now = deadline.begun;
         let mut state = self.state();
@@ -245,15 +255,16 @@ impl<C: ClientConnection> Link<C> {
             && (self.is_given() || !connection.is_closed() && !state.reconnect.is_silent(now))
         {
             let (number, mut connection) = (state.made, connection.clone());
+            let has_script = hash.is_some_and(|hash| state.server.has_script(hash));
             drop(state);
-            let packed = pack(Some(number));
+            let packed = pack(has_script);
             return Ok(Box::pin(async move { (number, connection.send(packed, deadline.timeout).await) }));
         }
         let Some(connect) = &self.connect else { return Err(ended()) };
         let (sender, answer) = oneshot::channel();
         // The runtime on which the connection was made may end.
         let answer = Box::pin(answer.unwrap_or_else(|_| (NONE, Err(ended()))));
-        let waiting = Waiting { packed: pack(None), deadline, sender };
+        let waiting = Waiting { packed: pack(false), deadline, sender };
         if let Line::Connecting(queue) = &mut state.line {
             if queue.len() == queue.capacity() {
                 // Before it grows: callers come and go while the server is away.
@@ -381,7 +392,8 @@ impl<C: ClientConnection> Connecting<C> {
         match made {
             Ok(connection) => {
                 state.made += 1;
-                self.link.made.store(state.made, Ordering::Release);
+                state.server = state.next_server.clone();
+                state.next_server = state.server.successor();
                 state.reconnect.connected();
                 state.failure = None;
                 // Under the lock, so that later commands come after these, which do not take it.

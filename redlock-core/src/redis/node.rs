@@ -14,9 +14,10 @@ use futures_util::FutureExt as _;
 use super::{
     command::Command,
     denial::{is_denied, is_hash_denied, not_executed},
+    known_server::now,
     link::{ClientConnection, Connect, Deadline, LeadsTo, Link},
     reply::Reply,
-    server_probe::{ServerProbe, now},
+    server_probe::ServerProbe,
     tracking::Tracking,
 };
 use crate::{
@@ -105,19 +106,16 @@ struct Call<C: ClientConnection> {
 impl<C: ClientConnection> Call<C> {
     /// Sends a command, once, and checks that the reply is one to it. The future has no room for the command.
     fn send(&self, command: Command<'_>) -> impl Future<Output = Result<Reply, BackendError>> + Send {
-        let (probe, shape) = (&self.link.probe, command.shape());
-        let hash = command.hash().filter(|_| self.link.asks_server());
+        let (hash, shape) = (command.hash().filter(|_| self.link.asks_server()), command.shape());
         let mut has_it = false;
-        let begun = self.link.begin(self.deadline, |connection| {
-            // The next connection may lead to a server that has lost the script.
-            has_it = connection.zip(hash).is_some_and(|(number, hash)| probe.has_script(number, hash));
-            C::pack(&if has_it { command.by_hash() } else { command })
+        let begun = self.link.begin(self.deadline, hash, |has_script| {
+            has_it = has_script;
+            if has_it { C::pack(&command.by_hash()) } else { C::pack(&command) }
         });
         self.link.reply(begun, &self.deadline).map(move |reply| {
             match (&reply, hash) {
                 (Err(error), _) if has_it && is_hash_denied(error) => return Err(self.denied(error)),
-                // The first command over a connection was begun before that was made.
-                (Ok(_), Some(hash)) if !has_it => probe.learn_script(self.link.made(), hash),
+                (Ok(_), Some(hash)) if !has_it => self.link.server(|server| server.learn_script(hash)),
                 _ => {}
             }
             let reply = reply?.into_reply();
@@ -133,7 +131,7 @@ impl<C: ClientConnection> Call<C> {
         };
         // What is no lock may be long, and a script does not return it.
         if matches!(&reply, Reply::Text(value) if value.len() > LONGEST_VALUE) {
-            self.link.probe.distrust(self.link.made());
+            self.link.server(|server| server.distrust());
         }
         Ok(reply.acquired_natively(request.token)?.naming(request.names_holder))
     }
@@ -141,7 +139,7 @@ impl<C: ClientConnection> Call<C> {
     /// Another server may have taken the place of the one that has said what it takes. Whoever sends the request
     /// again has to know whether its release is behind it already.
     fn denied(&self, error: &BackendError) -> BackendError {
-        self.link.probe.distrust(self.link.made());
+        self.link.server(|server| server.distrust());
         not_executed(error).unsent().disconnected()
     }
 
@@ -179,12 +177,14 @@ impl<C: ClientConnection> Call<C> {
         keys: &Resources,
         request: impl Future<Output = Result<T, BackendError>> + Send,
     ) -> Result<T, BackendError> {
-        let (link, connection) = (&self.link, self.link.made());
-        if link.asks_server() && !link.probe.is_settled(connection) {
+        let link = &self.link;
+        let is_known = || !link.asks_server() || link.server(|server| server.is_settled());
+        if !is_known() {
             return Box::pin(self.asking(keys, self.limited(request))).await;
         }
-        let reply = self.limited(request).await.map_err(|error| link.probe.explain(link.made(), error))?;
-        if link.made() == connection || !link.asks_server() {
+        let reply =
+            self.limited(request).await.map_err(|error| link.server(|server| server.explain(error)))?;
+        if is_known() {
             return Ok(reply);
         }
         // It came over a connection that was made meanwhile.
@@ -199,11 +199,11 @@ impl<C: ClientConnection> Call<C> {
     ) -> Result<T, BackendError> {
         let link = &self.link;
         let ask = || async {
-            let question =
-                link.probe.question(keys, now, || link.is_connected(), |command| self.send(command));
+            let server = link.destination();
+            let question = server.question(keys, now, || link.is_connected(), |command| self.send(command));
             self.within(ServerProbe::patience(self.deadline.left()), pin!(question)).await
         };
-        link.probe.along_with(|| link.made(), ask, request).await
+        link.destination().along_with(|| link.server(Arc::clone), ask, request).await
     }
 }
 
@@ -214,10 +214,13 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         let call = self.call(request.timeout, request.caller_enforces_timeout);
         let link = &call.link;
         let acquiring = pin!(async {
-            if !request.shared && request.resources.iter().len() == 1 && link.probe.has_set(link.made()) {
+            if !request.shared
+                && request.resources.iter().len() == 1
+                && link.server(|server| server.says(|it| it.has_set))
+            {
                 return call.acquire_natively(request).await;
             }
-            link.dialect.acquire(request, || link.made(), |command| call.send(command)).await
+            link.dialect.acquire(request, || 0, |command| call.send(command)).await
         });
         call.counted(request.resources, acquiring).await
     }
@@ -231,7 +234,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout);
         let link = &call.link;
-        let releasing = pin!(link.dialect.release(request, || link.made(), |command| call.send(command)));
+        let releasing = pin!(link.dialect.release(request, || 0, |command| call.send(command)));
         call.limited(releasing).await
     }
 
@@ -278,7 +281,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout);
-        if call.link.probe.denies_notes(call.link.made()) {
+        if call.link.server(|server| server.says(|it| it.denies_notes)) {
             return Err(BackendError::new(BackendErrorKind::Rejected, "its user may not write notes"));
         }
         call.limited(pin!(call.send(Command::annotate(&request)))).await.map(drop)
@@ -286,10 +289,10 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
         let call = self.call(request.timeout, false);
-        let notes = request.notes && !call.link.probe.denies_notes(call.link.made());
+        let notes = request.notes && !call.link.server(|server| server.says(|it| it.denies_notes));
         let request = Inspect { notes, ..request };
         let looking = pin!(async {
-            let begun = call.link.begin(call.deadline, |_| C::pack(&Command::inspect(&request)));
+            let begun = call.link.begin(call.deadline, None, |_| C::pack(&Command::inspect(&request)));
             let reply = call.link.reply(begun, &call.deadline).await?;
             reply.key_states(&request).ok_or_else(|| call.unexpected())
         });
@@ -313,7 +316,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     /// Over a connection of the user's, always.
     fn has_connected(&self) -> bool {
-        self.links.get().made() > 0
+        self.links.get().has_connected()
     }
 
     fn name(&self) -> Option<&str> {
@@ -322,8 +325,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     /// Known for a connection that this node makes to a server.
     fn server(&self) -> Option<Arc<ServerInfo>> {
-        let link = self.links.get();
-        link.probe.server(link.made())
+        self.links.get().server(|server| server.info())
     }
 
     /// Known for a connection that this node makes to a server, if the user may call `INFO`.
@@ -332,7 +334,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         let why_not = match (link.leads_to, link.is_given()) {
             (_, true) => "the server of this connection has been running: open the node by its URL",
             (LeadsTo::Cluster, _) => "a Cluster's servers have been running: lock on single servers",
-            _ => return link.probe.uptime(link.made(), now()),
+            _ => return link.server(|server| server.uptime(now())),
         };
         Err(BackendError::new(BackendErrorKind::Rejected, format!("it is not known how long {why_not}")))
     }

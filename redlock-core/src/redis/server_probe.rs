@@ -1,24 +1,13 @@
-//! The question about the server behind a connection: so that one server behind two nodes has one vote,
-//! and one that has just restarted none.
+//! The question about a server, for a backend that counts its connections.
 
 use std::{
-    pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use futures_util::future::join;
-
-use super::{
-    command::Command,
-    denial::{is_denied, of_sentinel},
-    error::classify,
-    info::ServerAnswer,
-    reply::Reply,
-    scripts::REFUSED,
-};
+use super::{command::Command, info::ServerAnswer, known_server::KnownServer, reply::Reply};
 use crate::{
-    backend::{BackendError, BackendErrorKind, server::ServerInfo},
+    backend::{BackendError, server::ServerInfo},
     resources::Resources,
 };
 
@@ -30,176 +19,32 @@ use crate::{
 /// A connection has a number: how many have been made so far. 0 is none.
 #[derive(Debug)]
 pub struct ServerProbe {
-    known: Mutex<Known>,
-    /// To ask, for those who need no answer of their own.
-    turn: futures_util::lock::Mutex<()>,
-}
-
-/// What is known over one connection.
-#[derive(Debug, Default)]
-struct Known {
-    connection: u64,
-    /// Unless it is still to be asked.
-    answer: Option<ServerAnswer>,
-    /// When a request last took the turn to ask.
-    asked: Option<Instant>,
-    /// How many questions in a row were not answered beside a request that was; from [`MAX_UNANSWERED`] on, also
-    /// how often one was due since.
-    unanswered: u32,
-    /// Whether somebody needs the uptime: a lock manager with a guard.
-    is_guarded: bool,
-    /// The hashes of the scripts that the server has got.
-    scripts: Vec<&'static str>,
-}
-
-impl Known {
-    /// The same for the present connection. What another one has shown is forgotten, as it may have led to
-    /// another server, or to this one before its restart.
-    fn over(&mut self, connection: u64) -> &mut Self {
-        if self.connection < connection {
-            let Self { unanswered, is_guarded, .. } = *self;
-            *self = Self { connection, unanswered, is_guarded, ..Self::default() };
-        }
-        self
-    }
-
-    /// Whether a script was refused what the server has revealed. Services with a proxy do that, which keeps a
-    /// connection while the server behind it restarts: so an uptime holds only for the request beside which it
-    /// was asked.
-    fn is_plain(&self) -> bool {
-        self.answer.as_ref().is_some_and(|answer| answer.is_plain)
-    }
-
-    /// Whether to ask a server of which nothing is known. One that answers requests, but never this question,
-    /// makes each one that asks wait in vain, or ends its connection.
-    fn is_due(&mut self) -> bool {
-        if self.answer.is_some() {
-            return false;
-        }
-        if self.unanswered >= MAX_UNANSWERED {
-            self.unanswered = self.unanswered.saturating_add(1);
-        }
-        self.unanswered < MAX_UNANSWERED || self.unanswered.is_power_of_two()
-    }
-
-    /// Whether a request asks beside it. One of many does, unless each needs an answer of its own.
-    fn takes_turn(&mut self) -> bool {
-        if !(self.is_due() || self.is_guarded && self.answer.as_ref().is_some_and(|answer| !answer.is_hidden))
-        {
-            return false;
-        }
-        let now = now();
-        let is_free = self.asked.is_none_or(|asked| now.saturating_duration_since(asked) >= REFRESH);
-        if is_free {
-            self.asked = Some(now);
-        }
-        is_free || self.is_plain()
-    }
-
-    /// Reads what came of a question. Only a refusal is an answer: a server that was late can still tell.
-    fn learn(&mut self, told: Result<Option<ServerAnswer>, BackendError>) {
-        let new = match told {
-            Ok(Some(answer)) => answer,
-            Ok(None) => ServerAnswer::hidden(now()),
-            Err(error) if error.kind() == BackendErrorKind::Rejected => ServerAnswer::hidden(now()),
-            Err(_) => {
-                self.unanswered = self.unanswered.saturating_add(1);
-                self.asked = None;
-                if self.is_plain() {
-                    self.answer = None;
-                }
-                return;
-            }
-        };
-        self.answer = Some(match self.answer.take() {
-            // Behind a proxy, a server only ever starts later.
-            Some(known) if known.is_plain && !new.is_hidden => {
-                ServerAnswer { uptime: known.uptime(new.answered).min(new.uptime), ..new }
-            }
-            // One that has revealed itself does not hide later.
-            Some(known) if !known.is_plain && new.is_hidden => known,
-            _ => new,
-        });
-        self.unanswered = 0;
-    }
+    /// The last connection, or the first one before it is made.
+    last: Mutex<(u64, Arc<KnownServer>)>,
 }
 
 impl ServerProbe {
     /// A server that is still unknown.
     #[must_use]
     pub fn new() -> Self {
-        Self { known: Mutex::default(), turn: futures_util::lock::Mutex::default() }
+        Self { last: Mutex::new((1, Arc::default())) }
     }
 
     /// What the server behind this connection has revealed.
     #[must_use]
     pub fn server(&self, connection: u64) -> Option<Arc<ServerInfo>> {
-        self.answer(connection, |answer| (!answer.is_hidden).then(|| answer.info.clone())).flatten()
+        self.over(connection).info()
     }
 
     /// How long the server behind this connection has been running at least.
     ///
     /// # Errors
     ///
-    /// [`Rejected`](BackendErrorKind::Rejected) if it does not reveal that, and
-    /// [`Transient`](BackendErrorKind::Transient) while it has not answered: then the next request asks.
+    /// [`Rejected`](crate::BackendErrorKind::Rejected) if it does not reveal that, and
+    /// [`Transient`](crate::BackendErrorKind::Transient) while it has not answered: then the next request
+    /// asks.
     pub fn uptime(&self, connection: u64, now: Instant) -> Result<Duration, BackendError> {
-        let mut known = self.known();
-        known.is_guarded = true;
-        let uptime = match &known.answer {
-            Some(answer) if known.connection == connection => answer.uptime(now),
-            _ => {
-                (known.asked, known.unanswered) = (None, 0);
-                let message = "it is not known yet how long its server has been running";
-                return Err(BackendError::new(BackendErrorKind::Transient, message));
-            }
-        };
-        uptime.ok_or_else(|| {
-            let message =
-                "its server does not reveal how long it has been running: allow its user to call INFO";
-            BackendError::new(BackendErrorKind::Rejected, message)
-        })
-    }
-
-    /// Whether it is known what the server behind this connection reveals, and nobody needs the uptime.
-    pub(super) fn is_settled(&self, connection: u64) -> bool {
-        let known = self.known();
-        known.connection == connection && known.answer.is_some() && !known.is_guarded
-    }
-
-    /// Whether the server behind this connection has the native acquire.
-    pub(super) fn has_set(&self, connection: u64) -> bool {
-        self.answer(connection, |answer| answer.has_set).unwrap_or_default()
-    }
-
-    /// Whether it denies notes.
-    pub(super) fn denies_notes(&self, connection: u64) -> bool {
-        self.answer(connection, |answer| answer.denies_notes).unwrap_or_default()
-    }
-
-    /// Whether it has run this script over the connection, and takes its hash.
-    pub(super) fn has_script(&self, connection: u64, hash: &str) -> bool {
-        let known = self.known();
-        known.connection == connection
-            && known.answer.as_ref().is_some_and(|answer| answer.takes_hashes)
-            && known.scripts.contains(&hash)
-    }
-
-    /// The server has run this script.
-    pub(super) fn learn_script(&self, connection: u64, hash: &'static str) {
-        let mut known = self.known();
-        let scripts = &mut known.over(connection).scripts;
-        if !scripts.contains(&hash) {
-            scripts.push(hash);
-        }
-    }
-
-    /// The server has denied what it said that it takes: the connection may lead to several. From now on, it gets
-    /// scripts, and all of them whole.
-    pub(super) fn distrust(&self, connection: u64) {
-        if let Some(answer) = &mut self.known().over(connection).answer {
-            (answer.has_set, answer.takes_hashes) = (false, false);
-        }
+        self.over(connection).uptime(now)
     }
 
     /// How long after its start a request with this timeout may wait for the answer. It is less than the
@@ -218,7 +63,7 @@ impl ServerProbe {
     /// # Errors
     ///
     /// Those of `send`. A connection or a login that is refused is
-    /// [`Transient`](BackendErrorKind::Transient), as it says nothing about the server.
+    /// [`Transient`](crate::BackendErrorKind::Transient), as it says nothing about the server.
     pub async fn question<'a, A>(
         &self,
         keys: &'a Resources,
@@ -229,31 +74,8 @@ impl ServerProbe {
     where
         A: Future<Output = Result<Reply, BackendError>> + Send,
     {
-        let of_server = |error: BackendError| {
-            let is_answer = error.kind() != BackendErrorKind::Rejected || is_connected();
-            if is_answer { error } else { BackendError::new(BackendErrorKind::Transient, error.message()) }
-        };
-        let is_plain = self.known().is_plain();
-        if !is_plain {
-            let asked = clock();
-            match send(Command::server_info(keys)).await.map_err(of_server) {
-                Ok(Reply::Text(text)) => {
-                    let answer = ServerAnswer::parse(&text, asked, clock());
-                    if !answer.is_hidden || is_lasting(&text) {
-                        return Ok(Some(answer));
-                    }
-                }
-                Ok(_) => return Ok(None),
-                // The user may not run scripts.
-                Err(error) if error.kind() == BackendErrorKind::Rejected => {}
-                Err(error) => return Err(error),
-            }
-        }
-        let asked = clock();
-        Ok(match send(Command::info()).await.map_err(of_server)? {
-            Reply::Text(text) => Some(ServerAnswer::parse_plain(&text, asked, clock())),
-            _ => None,
-        })
+        let server = self.last.lock().unwrap_or_else(PoisonError::into_inner).1.clone();
+        server.question(keys, clock, is_connected, send).await
     }
 
     /// Runs a request that may grant, and asks the server about itself when the connection is new: behind
@@ -280,62 +102,16 @@ impl ServerProbe {
         T: Send,
         A: Future<Output = Result<Option<ServerAnswer>, BackendError>> + Send,
     {
-        let mut request = pin!(request);
-        let before = connection();
-        let asks = self.known().over(before).takes_turn();
-        let answer = if asks {
-            let _turn = self.turn.try_lock();
-            // In a box: hardly any request asks, but each would have room for it.
-            let (answer, told) = Box::pin(join(request.as_mut(), ask())).await;
-            if answer.is_ok() || told.is_ok() {
-                self.learn(before, connection(), told);
-            }
-            answer
-        } else {
-            request.await
-        };
-        let after = connection();
-        let answer = answer.map_err(|error| self.explain(after, error))?;
-        let is_answered = asks && before == after;
-        if !is_answered && self.known().over(after).answer.is_none() {
-            // Many may have waited for the connection, and one question is enough for them.
-            Box::pin(async {
-                let _turn = self.turn.lock().await;
-                if self.known().over(after).is_due() {
-                    let told = ask().await;
-                    self.learn(after, connection(), told);
-                }
-            })
-            .await;
+        self.over(connection().max(1)).along_with(|| self.over(connection()), ask, request).await
+    }
+
+    /// Of an earlier connection, nothing is known any more.
+    fn over(&self, connection: u64) -> Arc<KnownServer> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.0 < connection {
+            *last = (connection, last.1.successor());
         }
-        Ok(answer)
-    }
-
-    /// Records what came of a question. Of two connections, it may be either that was asked: the server may have
-    /// restarted in between.
-    fn learn(&self, before: u64, after: u64, told: Result<Option<ServerAnswer>, BackendError>) {
-        let mut known = self.known();
-        let is_one = before == after || (before, after) == (0, 1) && told.is_ok();
-        if is_one && known.over(after).connection == after {
-            known.learn(told);
-        }
-    }
-
-    /// The error of a request, which may be due to what the server is: only its answer tells why a Sentinel has
-    /// no scripts.
-    pub(super) fn explain(&self, connection: u64, error: BackendError) -> BackendError {
-        let is_sentinel = || self.answer(connection, |answer| answer.is_sentinel) == Some(true);
-        if is_denied("EVAL", &error) && is_sentinel() { of_sentinel(&error) } else { error }
-    }
-
-    /// Reads the answer of the server behind this connection.
-    fn answer<T>(&self, connection: u64, read: impl FnOnce(&ServerAnswer) -> T) -> Option<T> {
-        let known = self.known();
-        known.answer.as_ref().filter(|_| known.connection == connection).map(read)
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        if last.0 == connection { last.1.clone() } else { last.1.successor() }
     }
 }
 
@@ -345,28 +121,11 @@ impl Default for ServerProbe {
     }
 }
 
-/// Whether the server would refuse a plain `INFO` of this user, too, after this reply to the script.
-fn is_lasting(reply: &[u8]) -> bool {
-    let reply = String::from_utf8_lossy(reply);
-    let why = reply.lines().next().and_then(|line| line.strip_prefix(REFUSED));
-    classify(why.unwrap_or_default()).kind == BackendErrorKind::Rejected
-}
-
-/// Servers have real time, whatever clock the lock manager has.
-#[allow(clippy::disallowed_methods, reason = "a paused clock does not pause a server")]
-pub(super) fn now() -> Instant {
-    Instant::now()
-}
-
-/// After how long a server is asked again.
-const REFRESH: Duration = Duration::from_secs(5);
-/// After how many questions in a row without an answer not each request asks.
-const MAX_UNANSWERED: u32 = 3;
-
 #[cfg(test)]
 mod tests {
     use std::{
         future::ready,
+        pin::pin,
         sync::atomic::{AtomicU32, AtomicU64, Ordering},
     };
 
@@ -374,16 +133,12 @@ mod tests {
     use tokio::task::yield_now;
 
     use super::*;
+    use crate::{BackendErrorKind, redis::known_server::now};
 
     const ID: &str = "0123456789abcdef0123456789abcdef01234567";
 
     fn failed<T>(kind: BackendErrorKind) -> Result<T, BackendError> {
         Err(BackendError::new(kind, "x"))
-    }
-
-    #[allow(clippy::disallowed_methods)]
-    fn now() -> Instant {
-        Instant::now()
     }
 
     /// The reply of a server with this id, which has been running for 11 to 12 s.
@@ -614,25 +369,6 @@ mod tests {
         assert_eq!(asked.into_inner(), 2);
         assert!(probe.server(1).is_none() && probe.server(2).is_none());
         assert_eq!(probe.uptime(2, now()).unwrap_err().kind(), BackendErrorKind::Rejected);
-    }
-
-    #[test]
-    fn a_late_answer_of_an_old_connection_changes_nothing() {
-        let probe = ServerProbe::new();
-        probe.learn(2, 2, Ok(None));
-        probe.learn(1, 1, Ok(Some(answer_of(ID))));
-        assert!(probe.server(1).is_none());
-        assert_eq!(probe.uptime(2, now()).unwrap_err().kind(), BackendErrorKind::Rejected);
-    }
-
-    #[test]
-    fn what_a_connection_has_revealed_stays_revealed() {
-        let probe = ServerProbe::new();
-        probe.learn(1, 1, Ok(Some(answer_of(ID))));
-        for kind in [BackendErrorKind::Indeterminate, BackendErrorKind::Rejected] {
-            probe.learn(1, 1, failed(kind));
-            assert!(probe.uptime(1, now()).is_ok(), "{kind}");
-        }
     }
 
     /// The answer to the question of a server that replies so to the script and to a plain `INFO`, as uptime
