@@ -100,6 +100,9 @@ impl Redlock {
     /// As [`Redlock::lock`] with a single attempt, at once: it waits for no other call, but for the answer when
     /// this lock manager is just releasing the same names. When several clients try at the same instant and none
     /// gets a majority, they try again, five times at most, so that one gets it.
+    ///
+    /// Right after this lock manager has had the lock for half a second and 200 round trips, the call leaves
+    /// it free for five trips, or 5 ms if that is longer. Otherwise, a loop could keep others out for ever.
     pub fn try_lock(&self, resources: impl Into<Resources>, ttl: Duration) -> LockRequest {
         self.lock(resources, ttl).retry_count(0)
     }

@@ -1,5 +1,5 @@
-//! What is known of the server behind one connection, and the question that tells it: so that one server behind
-//! two nodes has one vote, and one that has just restarted none.
+//! What is known of the server behind one connection, and the question that tells it: so that one server
+//! behind two nodes has one vote, and one that has just restarted none.
 
 use std::{
     pin::pin,
@@ -26,9 +26,9 @@ use crate::{
     runtime::rarely,
 };
 
-/// Each connection has one of its own, as the next may lead to another server, or to this one after a restart. A
-/// request takes it before it is sent. So a reply is of this connection or of a later one, and then it is recorded
-/// where nobody reads any more.
+/// Each connection has one of its own, as the next may lead to another server, or to this one after a
+/// restart. A request takes it before it is sent. So a reply is of this connection or of a later one, and
+/// then it is recorded where nobody reads any more.
 #[derive(Debug, Default)]
 pub(super) struct KnownServer {
     known: Mutex<Known>,
@@ -50,17 +50,17 @@ struct Known {
 /// What all connections of a node share.
 #[derive(Debug, Default)]
 struct OfNode {
-    /// How many questions in a row were not answered beside a request that was; from [`MAX_UNANSWERED`] on, also
-    /// how often one was due since.
+    /// How many questions in a row were not answered beside a request that was; from [`MAX_UNANSWERED`] on,
+    /// also how often one was due since.
     unanswered: AtomicU32,
     /// Whether somebody needs the uptime: a lock manager with a guard.
     is_guarded: AtomicBool,
 }
 
 impl Known {
-    /// Whether a script was refused what the server has revealed. Services with a proxy do that, which keeps a
-    /// connection while the server behind it restarts: so an uptime holds only for the request beside which it
-    /// was asked.
+    /// Whether a script was refused what the server has revealed. Services with a proxy do that, which keeps
+    /// a connection while the server behind it restarts: so an uptime holds only for the request beside which
+    /// it was asked.
     fn is_plain(&self) -> bool {
         self.answer.as_ref().is_some_and(|answer| answer.is_plain)
     }
@@ -165,8 +165,8 @@ impl KnownServer {
         }
     }
 
-    /// The server has denied what it said that it takes: the connection may lead to several. From now on, it gets
-    /// scripts, and all of them whole.
+    /// The server has denied what it said that it takes: the connection may lead to several. From now on, it
+    /// gets scripts, and all of them whole.
     pub(super) fn distrust(&self) {
         if let Some(answer) = &mut self.known().answer {
             (answer.has_set, answer.takes_hashes) = (false, false);
@@ -211,8 +211,8 @@ impl KnownServer {
         })
     }
 
-    /// See [`ServerProbe::along_with`](super::ServerProbe::along_with). `present` is that of the last connection
-    /// that was made.
+    /// See [`ServerProbe::along_with`](super::ServerProbe::along_with). `present` is that of the last
+    /// connection that was made.
     pub(super) async fn along_with<T: Send, A>(
         self: &Arc<Self>,
         present: impl Fn() -> Arc<Self> + Send + Sync,

@@ -111,7 +111,7 @@ impl<'a> Delays<'a> {
 }
 
 pub(crate) const USUAL_DELAY: Duration = Duration::from_millis(200);
-const USUAL_JITTER: Duration = Duration::from_millis(100);
+pub(crate) const USUAL_JITTER: Duration = Duration::from_millis(100);
 /// The usual delay grows up to 3.2 s.
 const MAX_FACTOR: u32 = 16;
 /// Half of the range of a draw: 292 years, which exceed any wait.

@@ -10,7 +10,7 @@ use crate::{
     round::Bounds,
     rules::{
         quorum::{LossReason, quorum},
-        retry::{Delays, MIN_DELAY, RetryPolicy, USUAL_DELAY},
+        retry::{Delays, MIN_DELAY, RetryPolicy, USUAL_DELAY, USUAL_JITTER},
         rivals::Holder,
         validity::MAX_TTL,
     },
@@ -149,7 +149,7 @@ impl<'a> Attempts<'a> {
     /// The nodes cannot report a release, so a delay that has grown is too long.
     pub(crate) fn without_reports(&mut self, now: Instant) {
         if self.delays.grow(false) {
-            self.due = self.due.min(now + USUAL_DELAY);
+            self.due = self.due.min(now + USUAL_DELAY + USUAL_JITTER);
         }
     }
 
