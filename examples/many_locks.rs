@@ -13,7 +13,7 @@ use std::{
 };
 
 use redlock_redis_rs::{
-    KeepAlive, RedisBackend, Redlock, TokioRuntime,
+    KeepAlive, Redlock,
     redis::{self, AsyncConnectionConfig},
 };
 use tokio::{task::JoinSet, time::sleep};
@@ -39,8 +39,7 @@ async fn main() -> ExitCode {
 async fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let [locks, seconds, urls @ ..] = arguments else { return Err("arguments are missing".into()) };
     let (locks, seconds): (usize, u64) = (locks.parse()?, seconds.parse()?);
-    let nodes = urls.iter().map(|url| RedisBackend::open(url.as_str())).collect::<Result<Vec<_>, _>>()?;
-    let redlock = Redlock::builder(TokioRuntime::current()).nodes(nodes).build()?;
+    let redlock = redlock_redis_rs::open(urls)?;
 
     let start = Instant::now();
     let held = take(&redlock, locks).await;

@@ -22,7 +22,7 @@
 
 use std::{env, error::Error as StdError, future::Future, num::NonZeroU64, time::Duration};
 
-use redlock_redis_rs::{Error, Lease, MemoryBackend, RedisBackend, Redlock, TokioRuntime};
+use redlock_redis_rs::{Error, Lease, MemoryBackend, Redlock, TokioRuntime};
 use tokio::time::{sleep, timeout};
 
 #[cfg(test)]
@@ -83,8 +83,7 @@ async fn main() -> Result<(), Box<dyn StdError>> {
 }
 
 async fn candidate(urls: &[String]) -> Result<(), Box<dyn StdError>> {
-    let nodes = urls.iter().map(|url| RedisBackend::open(url.as_str())).collect::<Result<Vec<_>, _>>()?;
-    let redlock = Redlock::builder(TokioRuntime::current()).nodes(nodes).build()?;
+    let redlock = redlock_redis_rs::open(urls)?;
     let process = format!("process {}", std::process::id());
     let lead = async |term, _| {
         let _lead = Lead::begin(process.clone(), term);
