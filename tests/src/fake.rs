@@ -8,7 +8,7 @@
 use std::{
     fmt,
     io::{self, BufRead, BufReader, Read, Write},
-    net::{Ipv4Addr, TcpListener, TcpStream},
+    net::{Ipv4Addr, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -18,6 +18,8 @@ use std::{
 };
 
 use redlock_core::redis::{Argument, Command as Request};
+
+use crate::server::ReservedPort;
 
 /// A listener on loopback, with a thread for each connection.
 pub struct Fake {
@@ -101,7 +103,7 @@ impl Fake {
         greet: impl Fn() -> Reply + Send + Sync + 'static,
         answer: impl Fn(&Command) -> Reply + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a loopback port");
+        let listener = ReservedPort::new().listen();
         let port = listener.local_addr().expect("a bound address").port();
         let shared = Arc::new(Shared {
             connections: AtomicUsize::new(0),

@@ -24,7 +24,7 @@ use tokio::{
     sync::watch,
 };
 
-use crate::server::Server;
+use crate::server::{ReservedPort, Server};
 
 /// Passes bytes between clients and one server until a test injects a fault.
 pub struct Proxy {
@@ -91,7 +91,7 @@ impl Proxy {
     fn with(server: &Server, seen: Seen) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
         // Without blocking on the runtime: the test may run in a runtime of its own.
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a loopback port");
+        let listener = ReservedPort::new().listen();
         listener.set_nonblocking(true).expect("a socket option");
         let port = listener.local_addr().expect("a bound address").port();
         let server = AtomicU16::new(server.port());

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    net::TcpListener,
     os::fd::OwnedFd,
     sync::{Arc, mpsc::channel},
     time::{Duration, Instant},
@@ -22,7 +21,7 @@ use redlock_redis_rs::{
 };
 use redlock_tests::{
     adapter::Adapter::{self, Fred, RedisRs},
-    server::{Server, eventually},
+    server::{ReservedPort, Server, eventually},
 };
 use rstest::rstest;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
@@ -177,7 +176,7 @@ async fn a_failed_login_is_retried_by_the_next_request(#[values(RedisRs, Fred)] 
 async fn a_request_to_a_listener_that_never_answers_ends_by_its_timeout(
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {
-    let unaccepted = TcpListener::bind("127.0.0.1:0").unwrap();
+    let unaccepted = ReservedPort::new().listen();
     ends_by_its_timeout(&*open(adapter, unaccepted.local_addr().unwrap())).await;
     let (full, _listener) = black_hole().await;
     ends_by_its_timeout(&*open(adapter, full)).await;

@@ -1,17 +1,13 @@
 //! Listeners that accept and never reply, or that do not even accept.
 
-use std::{
-    io::Read,
-    net::{SocketAddr, TcpListener},
-    thread,
-    time::Duration,
-};
+use std::{io::Read, net::SocketAddr, thread, time::Duration};
 
+use redlock_tests::server::ReservedPort;
 use tokio::net::{TcpSocket, TcpStream};
 
 /// The address of a listener that reads every request and never replies.
 pub(crate) fn silent_listener() -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a loopback port");
+    let listener = ReservedPort::new().listen();
     let address = listener.local_addr().expect("a bound address");
     thread::spawn(move || {
         for stream in listener.incoming() {
