@@ -179,7 +179,7 @@ impl Supervisor<'_> {
         has_ended: bool,
         left: Duration,
         ran: Duration,
-        watchdog: &mut Watchdog,
+        watchdog: &Watchdog,
         waits_for_terminal: Option<Signal>,
     ) -> Seen {
         let (has_stalled, is_over) = (watchdog.has_acted(), self.is_over(ran, true));

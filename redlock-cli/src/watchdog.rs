@@ -13,7 +13,7 @@ use std::{
 
 use rustix::{
     event::{PollFd, PollFlags, poll},
-    io::ioctl_fionbio,
+    io::{ioctl_fionbio, ioctl_fionread},
     process::{Pid, Signal},
     time::{ClockId, Timespec, clock_gettime},
 };
@@ -45,7 +45,7 @@ impl Watchdog {
         let start = Instant::now();
         for _ in 0..MAX_STARTS {
             let mut watchdog = Self::spawn(grace)?;
-            let stdout = watchdog.process.stdout.take();
+            let stdout = watchdog.process.stdout.as_mut();
             if stdout.is_some_and(|stdout| is_ready(stdout, patience.saturating_sub(start.elapsed()))) {
                 return Ok(watchdog);
             }
@@ -96,9 +96,10 @@ impl Watchdog {
         matches!(self.process.try_wait(), Ok(Some(_)) | Err(_))
     }
 
-    /// Whether it has ended, and was stopping the command as `redlock run` did not run.
-    pub(crate) fn has_acted(&mut self) -> bool {
-        matches!(self.process.try_wait(), Ok(Some(status)) if status.code() == Some(i32::from(LOST)))
+    /// Whether it has begun to stop the command, as `redlock run` did not run. It writes a byte before its
+    /// first signal: its exit code would be lost when it is killed.
+    pub(crate) fn has_acted(&self) -> bool {
+        self.process.stdout.as_ref().is_some_and(|stdout| ioctl_fionread(stdout).is_ok_and(|bytes| bytes > 0))
     }
 
     /// There is nothing to watch any more.
@@ -136,7 +137,7 @@ impl Watchdog {
 }
 
 /// Waits until the watchdog reports that it ignores signals.
-fn is_ready(mut stdout: ChildStdout, patience: Duration) -> bool {
+fn is_ready(stdout: &mut ChildStdout, patience: Duration) -> bool {
     let end = Instant::now() + patience;
     loop {
         let left = Timespec::try_from(end.saturating_duration_since(Instant::now()));
@@ -197,11 +198,13 @@ pub(crate) fn watch(grace: Duration) -> u8 {
     if thread::Builder::new().spawn(read).is_err() {
         return OS_ERROR;
     }
-    let _ = io::stdout().write_all(b".").and_then(|()| io::stdout().flush());
+    let report = || drop(io::stdout().write_all(b".").and_then(|()| io::stdout().flush()));
+    report();
     let mut code = SUCCESS;
     if let Some((mut family, stopping, why)) = receive(&messages, grace) {
         if let Some(why) = why {
             code = LOST;
+            report();
             let _ = writeln!(io::stderr(), "redlock: {why}: stopping the command");
         }
         if let Some(left) = stop(&mut family, &stopping, &messages)

@@ -61,6 +61,21 @@ fn a_command_is_watched_although_the_binary_of_redlock_was_replaced_or_removed_m
     }
 }
 
+/// `redlock run` itself kills one that is slow to end, as on a busy machine.
+#[test]
+fn a_watchdog_that_is_killed_after_it_has_stopped_the_command_still_counts() {
+    let servers = Server::start_some(3);
+    let script = "trap 'kill -9 $(cat watchdog); exit 0' TERM; echo $$ >up; while :; do sleep 0.1; done";
+    let mut process = CommandLine::new(&servers, "run --ttl 9s x").script(script).start();
+    let command = process.wait_for("up");
+    fs::write(process.path("watchdog"), watchdog_of(&process).unwrap()).unwrap();
+    process.signal(Signal::STOP);
+    assert!(soon(|| !runs(&command)), "{}", process.err());
+    process.signal(Signal::CONT);
+    let ended = process.wait();
+    assert_eq!(ended.code, 79, "{ended:?}");
+}
+
 /// Leaves a process behind that ends at SIGTERM, and one in a session of its own that ends soon.
 const FAMILY: &str = r#"
 sleep 60 & (setsid sh -c 'sleep 0.2' &)
