@@ -7,9 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_core::{
-    Acquire, AcquireReply as Vote, BackendErrorKind, LockBackend, Redlock, Resources, Token, UnlockOutcome,
-};
+use redlock_core::{AcquireReply as Vote, BackendErrorKind, LockBackend, Redlock, UnlockOutcome};
 use redlock_tests::{
     adapter::Adapter,
     fake::{Command, Fake, Reply},
@@ -17,9 +15,8 @@ use redlock_tests::{
     server::{Server, eventually},
 };
 
-use crate::connections::requests::{SOON, proxy_to};
+use crate::connections::requests::{self, SOON, TTL, proxy_to};
 
-const TTL: Duration = Duration::from_secs(60);
 /// How often the users of the service try.
 const PERIOD: Duration = Duration::from_millis(250);
 /// Short, so that a keep-alive has to extend it soon after the failover.
@@ -120,9 +117,7 @@ async fn a_failover_behind_a_fixed_address_costs_fred_a_try_or_two() {
 }
 
 async fn acquire(node: &dyn LockBackend, timeout: Duration) -> Result<Vote, BackendErrorKind> {
-    let token: Token = "00112233445566778899aabbccddeeff".parse().expect("a token");
-    let resources = Resources::from("a");
-    node.acquire(Acquire::new(&resources, &token, TTL, timeout)).await.map_err(|error| error.kind())
+    requests::acquire(node, "a", timeout).await.map_err(|error| error.kind())
 }
 
 /// Sends requests one after the other, which must not wait for a connection. Returns their number.

@@ -10,9 +10,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use redlock_core::{
-    Acquire, AcquireReply as Vote, BackendErrorKind, LockBackend, Resources, Token, UnlockOutcome,
-};
+use redlock_core::{AcquireReply as Vote, BackendErrorKind, LockBackend, UnlockOutcome};
 use redlock_tests::{
     adapter::Adapter,
     fake::{Fake, Reply},
@@ -20,18 +18,15 @@ use redlock_tests::{
     sim_runtime::poll_once,
 };
 
-use crate::connections::requests::proxy_to;
+use crate::connections::requests::{self, TTL, proxy_to};
 
-const TTL: Duration = Duration::from_secs(60);
 /// Seconds, not forever.
 const BOUND: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_millis(50);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 
 async fn acquire(node: &dyn LockBackend, timeout: Duration) -> Result<Vote, BackendErrorKind> {
-    let token: Token = "00112233445566778899aabbccddeeff".parse().expect("a token");
-    let resources = Resources::from("a");
-    node.acquire(Acquire::new(&resources, &token, TTL, timeout)).await.map_err(|error| error.kind())
+    requests::acquire(node, "a", timeout).await.map_err(|error| error.kind())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -204,7 +199,7 @@ async fn a_connection_to_a_server_that_only_loads_is_replaced_after_seconds() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_answers_nothing_or_logins_alone_has_no_more_than_two_connections() {
     let cases = ADAPTERS.map(|adapter| [(adapter, true), (adapter, false)]).concat();
-    join_all(cases.into_iter().map(async |(adapter, logins)| {
+    join_all(cases.into_iter().map(|(adapter, logins)| async move {
         let server = Server::start();
         let proxy = proxy_to(&server);
         if logins {

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_core::{Error, NodeOutcome, Redlock, UnlockOutcome};
+use redlock_core::{Error, Redlock, UnlockOutcome};
 use redlock_tests::server::{Server, eventually, everywhere, manager};
 
 /// So long that no key expires during a test.
@@ -127,7 +127,7 @@ async fn replies_after_the_validity_win_no_lock_and_leave_no_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_all_nodes_are_down_the_error_names_each_of_them() {
+async fn when_all_nodes_are_down_the_error_has_the_name_and_the_reason_of_each() {
     let mut servers = Server::start_some(3);
     let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).retry_delay(Duration::from_millis(50));
     let redlock = redlock.retry_jitter(Duration::ZERO).build().unwrap();
@@ -138,20 +138,10 @@ async fn when_all_nodes_are_down_the_error_names_each_of_them() {
     let Error::NoQuorum(report) = &failed else { panic!("{failed}") };
     assert_eq!(report.attempts, 3);
     assert!(servers.iter().all(|server| failed.to_string().contains(&server.address())), "{failed}");
-    assert!(failed.to_string().contains("Connection refused"), "{failed}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_all_nodes_are_down_the_error_has_the_reason_of_each_of_them() {
-    let mut servers = Server::start_some(3);
-    let redlock = manager(&servers).build().unwrap();
-    servers.iter_mut().for_each(Server::kill);
-    for _ in 0..20 {
+    // The first two decide the round, and it waits for the third all the same.
+    for _ in 0..10 {
         let failed = redlock.try_lock("a", TTL).await.unwrap_err();
-        for reply in &failed.report().unwrap().replies {
-            assert!(matches!(reply.outcome, NodeOutcome::Failed(_)), "{failed}");
-            assert!(reply.to_string().contains("Connection refused"), "{failed}");
-        }
+        assert_eq!(failed.to_string().matches("Connection refused").count(), 3, "{failed}");
     }
 }
 

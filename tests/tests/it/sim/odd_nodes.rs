@@ -1,38 +1,9 @@
-//! In-memory nodes behind a wrapper that delays or refuses requests.
-
-use std::time::Duration;
+//! A node in memory that refuses some requests.
 
 use redlock_core::{
     Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, LockBackend, MemoryBackend, Release,
-    ReleaseReply, Runtime, async_trait,
+    ReleaseReply, async_trait,
 };
-use redlock_tests::{harness::ms, sim_runtime::SimRuntime};
-
-/// A node that an acquire reaches after `delay`, and every other request after 2 ms.
-#[derive(Debug)]
-pub(crate) struct Far {
-    pub(crate) node: MemoryBackend,
-    pub(crate) delay: Duration,
-    pub(crate) runtime: SimRuntime,
-}
-
-#[async_trait]
-impl LockBackend for Far {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.runtime.sleep(self.delay).await;
-        self.node.acquire(request).await
-    }
-
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.runtime.sleep(ms(2)).await;
-        self.node.extend(request).await
-    }
-
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        self.runtime.sleep(ms(2)).await;
-        self.node.release(request).await
-    }
-}
 
 /// A node that does not release the resource "stubborn".
 #[derive(Debug)]

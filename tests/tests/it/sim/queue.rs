@@ -6,13 +6,10 @@ use std::{
     time::Duration,
 };
 
-use redlock_core::{
-    Acquire, AcquireReply, BackendError, BoxFuture, Error, Extend, Lock, LockBackend, LockRequest,
-    MemoryBackend, Redlock, Release, ReleaseReply, Runtime, async_trait,
-};
+use redlock_core::{BoxFuture, Error, Lock, LockRequest, Redlock, Runtime};
 use redlock_tests::{
-    harness::{Harness, Plain, attempts, ms, s},
-    sim_runtime::{SimRuntime, poll_once},
+    harness::{Between, Harness, Plain, attempts, ms, s},
+    sim_runtime::poll_once,
 };
 use tokio::sync::oneshot;
 
@@ -383,35 +380,19 @@ fn a_process_that_hands_a_lock_over_to_itself_lets_others_have_it() {
     }
 }
 
-/// As on a busy machine.
-#[derive(Debug)]
-struct Stalling {
-    node: MemoryBackend,
-    runtime: SimRuntime,
-}
-
-#[async_trait]
-impl LockBackend for Stalling {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.node.acquire(request).await
-    }
-
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.node.extend(request).await
-    }
-
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        self.runtime.stall(ms(5));
-        self.node.release(request).await
-    }
-}
-
+/// The process stands still while it sends a release, as on a busy machine.
 #[test]
 fn a_delay_that_has_passed_when_it_begins_still_leads_to_an_attempt() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes.iter().for_each(|node| node.set("x", "other", s(60)));
-        let redlock = harness.redlock_over(|node| Stalling { node, runtime: harness.runtime.clone() });
+        let redlock = harness.redlock_over(|node| {
+            let runtime = harness.runtime.clone();
+            Between::new(node, move |verb, request| {
+                runtime.stall(ms(if verb == "release" { 5 } else { 0 }));
+                request
+            })
+        });
         let request = redlock.lock("x", s(60)).retry_count(5).retry_delay(ms(1)).retry_jitter(ms(0));
         assert_eq!(attempts(&request.await.unwrap_err()), 6);
     });

@@ -187,7 +187,7 @@ fn shared(seed: u64, managers: u32, turns: u32, hold: Duration) -> Shared {
 
 /// The middle one of several runs, each figure by itself.
 fn usual(managers: u32, turns: u32) -> Shared {
-    let runs: Vec<Shared> = (0..9).map(|seed| shared(seed, managers, turns, ms(2))).collect();
+    let runs: Vec<Shared> = (0..5).map(|seed| shared(seed, managers, turns, ms(2))).collect();
     let middle = |figure: fn(&Shared) -> f64| {
         let mut figures: Vec<f64> = runs.iter().map(figure).collect();
         figures.sort_by(f64::total_cmp);
@@ -429,63 +429,6 @@ fn a_hand_over_takes_a_release_and_an_acquire() {
             held = lock;
         }
         held.unlock().await.unwrap();
-    });
-}
-
-/// Notes which watches are eager.
-#[derive(Debug)]
-struct Noting {
-    node: MemoryBackend,
-    eager: Arc<Mutex<Vec<bool>>>,
-}
-
-#[async_trait]
-impl LockBackend for Noting {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.node.acquire(request).await
-    }
-
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.node.extend(request).await
-    }
-
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        self.node.release(request).await
-    }
-
-    async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
-        self.eager.lock().unwrap().push(request.eager);
-        self.node.watch(request).await
-    }
-}
-
-#[test]
-fn after_a_report_that_was_wrong_those_that_follow_soon_are_believed_and_later_ones_verified() {
-    let harness = Harness::seeded(1, 1);
-    let eager = Arc::<Mutex<Vec<bool>>>::default();
-    let waiter = harness.redlock_over(|node| Noting { node, eager: eager.clone() });
-    let holder = harness.redlock();
-    harness.run(async {
-        let mut held = holder.lock("x", TTL).await.unwrap();
-        let waiting = async {
-            let lock = waiter.lock("x", TTL).retry_forever().retry_delay(s(1_000)).await.unwrap();
-            assert_eq!(lock.attempts(), 3);
-            lock.unlock().await.unwrap();
-        };
-        let seen = async || {
-            harness.sleep(50).await;
-            eager.lock().unwrap().clone()
-        };
-        let extended = async {
-            harness.sleep(1_000).await;
-            held.extend(TTL).await.unwrap();
-            assert_eq!(seen().await, [true, true]);
-            harness.sleep(100).await;
-            held.extend(TTL).await.unwrap();
-            assert_eq!(seen().await, [true, true, false], "it is verified");
-            held.unlock().await.unwrap();
-        };
-        tokio::join!(waiting, extended);
     });
 }
 

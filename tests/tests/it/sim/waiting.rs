@@ -5,8 +5,6 @@ use std::{future::IntoFuture, time::Duration};
 use redlock_core::{BackendErrorKind, Error, LockBackend, MemoryBackend, UnlockOutcome};
 use redlock_tests::harness::{Harness, answers, attempts, ms, s};
 
-use crate::sim::odd_nodes::Far;
-
 #[test]
 fn a_minority_that_is_silent_or_slow_delays_no_call_that_the_others_decide() {
     const TRIP: Duration = Duration::from_millis(2);
@@ -128,7 +126,7 @@ fn contenders_do_not_wait_for_a_silent_node_with_their_keys_in_each_others_way()
             let contend = async |home: [usize; 2]| {
                 let redlock = harness.redlock_over(|node| {
                     let near = home.iter().any(|home| harness.nodes[*home].name() == node.name());
-                    Far { node, delay: if near { ms(0) } else { ms(1) }, runtime: harness.runtime.clone() }
+                    harness.detour(node, move |verb| ms(if verb == "acquire" { u64::from(!near) } else { 2 }))
                 });
                 for _ in 0..20 {
                     let request =

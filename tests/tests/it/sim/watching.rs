@@ -3,7 +3,7 @@
 use std::{
     future::IntoFuture as _,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
     },
     time::Duration,
@@ -11,7 +11,7 @@ use std::{
 
 use redlock_core::{
     Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, LockBackend, LockRequest, MemoryBackend,
-    Redlock, Release, ReleaseReply, Runtime as _, Watch, async_trait,
+    Redlock, RedlockBuilder, Release, ReleaseReply, Runtime as _, Watch, async_trait,
 };
 use redlock_tests::{
     harness::{Harness, Plain, attempts, ms, s},
@@ -146,11 +146,25 @@ struct Reporting {
     node: MemoryBackend,
     runtime: SimRuntime,
     reports: Reports,
-    watches: Arc<AtomicUsize>,
+    watches: Watches,
+}
+
+/// For each watch so far, whether it was eager.
+type Watches = Arc<Mutex<Vec<bool>>>;
+
+fn reporting(harness: &Harness, reports: Reports, watches: &Watches) -> RedlockBuilder {
+    let runtime = &harness.runtime;
+    harness.builder_over(|node| Reporting {
+        node,
+        runtime: runtime.clone(),
+        reports,
+        watches: watches.clone(),
+    })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Reports {
+    True,
     Lost,
     Rejected,
     /// Although nothing has changed.
@@ -175,8 +189,9 @@ impl LockBackend for Reporting {
     }
 
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
-        self.watches.fetch_add(1, Ordering::Relaxed);
+        self.watches.lock().unwrap().push(request.eager);
         match self.reports {
+            Reports::True => self.node.watch(request).await,
             Reports::Lost => std::future::pending().await,
             Reports::Rejected => Err(BackendError::new(BackendErrorKind::Rejected, "no watches")),
             Reports::AtOnce => Ok(()),
@@ -198,15 +213,8 @@ impl LockBackend for Reporting {
 fn with_reports(reports: Reports) -> (Duration, u32, usize) {
     let harness = Harness::new(3);
     slow_down(&harness, ms(1));
-    let watches = Arc::new(AtomicUsize::new(0));
-    let holder = harness.redlock();
-    let runtime = &harness.runtime;
-    let waiter = harness.redlock_over(|node| Reporting {
-        node,
-        runtime: runtime.clone(),
-        reports,
-        watches: watches.clone(),
-    });
+    let (holder, watches) = (harness.redlock(), Watches::default());
+    let waiter = reporting(&harness, reports, &watches).build().unwrap();
     let (took, attempts) = harness.run(async {
         let lock = holder.lock("x", TTL).await.unwrap();
         let released = async {
@@ -216,7 +224,37 @@ fn with_reports(reports: Reports) -> (Duration, u32, usize) {
         let ((lock, took), ()) = tokio::join!(harness.timed(waiter.lock("x", TTL).retry_forever()), released);
         (took, lock.unwrap().attempts())
     });
-    (took, attempts, watches.load(Ordering::Relaxed))
+    (took, attempts, watches.lock().unwrap().len())
+}
+
+#[test]
+fn after_a_report_that_was_wrong_those_that_follow_soon_are_believed_and_later_ones_verified() {
+    let harness = Harness::seeded(1, 1);
+    let eager = Watches::default();
+    let waiter = reporting(&harness, Reports::True, &eager).build().unwrap();
+    let holder = harness.redlock();
+    harness.run(async {
+        let mut held = holder.lock("x", TTL).await.unwrap();
+        let waiting = async {
+            let lock = waiter.lock("x", TTL).retry_forever().retry_delay(s(1_000)).await.unwrap();
+            assert_eq!(lock.attempts(), 3);
+            lock.unlock().await.unwrap();
+        };
+        let seen = async || {
+            harness.sleep(50).await;
+            eager.lock().unwrap().clone()
+        };
+        let extended = async {
+            harness.sleep(1_000).await;
+            held.extend(TTL).await.unwrap();
+            assert_eq!(seen().await, [true, true]);
+            harness.sleep(100).await;
+            held.extend(TTL).await.unwrap();
+            assert_eq!(seen().await, [true, true, false], "it is verified");
+            held.unlock().await.unwrap();
+        };
+        tokio::join!(waiting, extended);
+    });
 }
 
 #[test]
@@ -233,13 +271,8 @@ fn without_reports_the_delay_serves() {
 #[test]
 fn a_release_is_reported_although_servers_close_idle_connections() {
     let harness = Harness::new(3);
-    let (holder, runtime) = (harness.redlock(), &harness.runtime);
-    let builder = harness.builder_over(|node| Reporting {
-        node,
-        runtime: runtime.clone(),
-        reports: Reports::WhileConnected,
-        watches: Arc::default(),
-    });
+    let holder = harness.redlock();
+    let builder = reporting(&harness, Reports::WhileConnected, &Watches::default());
     let waiter = builder.retry_delay(NEVER).retry_jitter(s(0)).retry_count(1).build().unwrap();
     harness.run(async {
         let lock = holder.lock("x", TTL).await.unwrap();
