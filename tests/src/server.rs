@@ -357,8 +357,13 @@ pub async fn eventually(bound: Duration, mut condition: impl FnMut() -> bool + S
         if start.elapsed() > bound {
             return false;
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(pause_after(start.elapsed())).await;
     }
+}
+
+/// The time until the next look at a condition. It grows, as most looks make a connection to each server.
+pub fn pause_after(waited: Duration) -> Duration {
+    (waited / 8).clamp(Duration::from_millis(5), Duration::from_millis(100))
 }
 
 fn words(command: &[&str]) -> Cmd {

@@ -1,5 +1,5 @@
-//! The simulation of whole fleets is deterministic, and its checks detect violations. `./tests/run` runs many
-//! more seeds.
+//! The simulation of whole fleets is deterministic, and its checks detect violations. `./tests/run` runs more
+//! seeds.
 
 use std::time::Duration;
 

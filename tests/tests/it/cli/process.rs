@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_tests::server::Server;
+use redlock_tests::server::{Server, pause_after};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -187,8 +187,7 @@ pub(crate) fn soon(mut condition: impl FnMut() -> bool) -> bool {
         if condition() {
             return true;
         }
-        // Most conditions start a process.
-        thread::sleep((start.elapsed() / 8).clamp(Duration::from_millis(2), Duration::from_millis(100)));
+        thread::sleep(pause_after(start.elapsed()));
     }
     false
 }
@@ -216,15 +215,16 @@ pub(crate) fn at_once<C: Send>(cases: impl IntoIterator<Item = C>, test: impl Fn
     });
 }
 
-/// Whether a process runs: `ps` knows it, and it is no zombie.
+/// Whether a process exists, and is no zombie.
 pub(crate) fn runs(pid: &str) -> bool {
     let state = state_of(pid);
-    !state.is_empty() && !state.starts_with('Z')
+    !state.is_empty() && !state.starts_with(['Z', 'X'])
 }
 
+/// The letter of its state, or nothing for a process that is gone.
 pub(crate) fn state_of(pid: &str) -> String {
-    let output = Command::new("ps").args(["-o", "stat=", "-p", pid]).output().unwrap();
-    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ").map_or("", |(_, fields)| &fields[..1]).to_owned()
 }
 
 /// Whether this process, and so everything that it starts, ignores a signal, as a background job of a script

@@ -1,6 +1,6 @@
 //! `redlock run` when all goes well, and when the lock cannot be acquired.
 
-use std::{fs, thread, time::Duration};
+use std::{fs, time::Duration};
 
 use redlock_tests::server::{ReservedPort, Server, everywhere};
 use rustix::process::Signal;
@@ -301,8 +301,8 @@ fn nodes_that_refuse_writes_are_reported_once_and_once_more_when_they_accept_the
         tell(refuse);
         let mut process = CommandLine::new(&servers, "run x").script("echo ran").start();
         assert!(soon(|| process.err().contains("no quorum of nodes works")), "{error}: {}", process.err());
-        // Long enough for some attempts.
-        thread::sleep(Duration::from_secs(2));
+        let reported = servers[0].calls("set");
+        assert!(soon(|| servers[0].calls("set") >= reported + 4), "{error}: it does not try again");
         assert!(!process.has_ended() && process.err().lines().count() == 1, "{}", process.err());
         assert!(process.err().contains(error), "{}", process.err());
         tell(accept);

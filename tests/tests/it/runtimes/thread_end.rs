@@ -48,7 +48,8 @@ fn a_lock_in_a_thread_local_is_released_at_the_end_of_its_thread(
     let name = thread::current().name().unwrap().to_owned();
     let mut child = Command::new(env::current_exe().unwrap());
     let child = child.args(["--exact", &name, "--nocapture"]).env(INSIDE, "1").stdin(Stdio::null());
-    let output = child.output().unwrap();
+    // The panics that are caught there would each read the debug information of all tests.
+    let output = child.env("RUST_BACKTRACE", "0").output().unwrap();
     let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && printed.contains("1 passed"), "{}: {printed}", output.status);
 }

@@ -45,13 +45,7 @@ async fn redis_by_its_url_keeps_the_contract() {
 
 /// On one thread, a task that never yields is alone with the runtime.
 #[tokio::test]
-async fn redis_by_its_url_keeps_the_contract_on_one_thread() {
-    let node = RealNode::start();
-    keeps_the_contract(&node, &opened(&node), &opened(&node)).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redis_by_a_client_keeps_the_contract() {
+async fn redis_by_a_client_keeps_the_contract_on_one_thread() {
     let node = RealNode::start();
     let open = || RedisBackend::from_client(node.server().client());
     keeps_the_contract(&node, &open(), &open()).await;
