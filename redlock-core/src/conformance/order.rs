@@ -37,13 +37,14 @@ pub(super) async fn requests_take_effect_in_order(case: Case<'_>) -> Outcome {
 pub(super) async fn a_long_request_is_not_overtaken(case: Case<'_>) -> Outcome {
     let long = "x".repeat(1000);
     let other = |number| case.name(&format!("{number} {long}"));
-    for round in 0..3 {
+    // A backend with two connections takes the same one for both requests with every other key.
+    for round in 0..8 {
         let key = case.name(&format!("key {round}"));
         // It is neither the first nor the last one, by which a backend may choose a connection.
         let names: Resources = [other(0), key.clone()].into_iter().chain((1..300).map(other)).collect();
         let [a, b] = case.holders();
         let mut requests = Vec::new();
-        for _ in 0..ROUNDS {
+        for _ in 0..2 {
             requests.push(later(a.acquire(names.clone(), LONG), AcquireReply::Granted));
             requests.push(later(b.acquire(&key, LONG), AcquireReply::Refused));
             requests.push(later(a.release(names.clone()), ReleaseReply::Removed));
