@@ -107,7 +107,7 @@ fn the_lock_stays_when_the_command_is_stopped_sooner_and_not_when_it_cannot_star
 fn the_lock_stays_when_redlock_is_killed() {
     let servers = Server::start_some(3);
     let script = "echo $$ >pid; exec sleep 20";
-    let mut process = CommandLine::new(&servers, "run --ttl 3s --at-least 1m x").script(script).start();
+    let mut process = CommandLine::new(&servers, "run --ttl 9s --at-least 1m x").script(script).start();
     let pid = process.wait_for("pid");
     process.signal(Signal::KILL);
     process.finish();

@@ -58,6 +58,11 @@ impl CommandLine {
         self
     }
 
+    /// No signal is ignored, also where the tests are a background job of a script.
+    pub(crate) fn with_default_signals(self) -> Self {
+        self.within(r#"exec env --default-signal "$@""#)
+    }
+
     pub(crate) fn arguments<A: Into<OsString>>(mut self, arguments: impl IntoIterator<Item = A>) -> Self {
         self.command.args(arguments.into_iter().map(Into::into));
         self
@@ -225,15 +230,6 @@ pub(crate) fn runs(pid: &str) -> bool {
 pub(crate) fn state_of(pid: &str) -> String {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").map_or("", |(_, fields)| &fields[..1]).to_owned()
-}
-
-/// Whether this process, and so everything that it starts, ignores a signal, as a background job of a script
-/// does.
-pub(crate) fn is_ignored(signal: Signal) -> bool {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let mask = mask.map_or(0, |mask| u64::from_str_radix(mask.trim(), 16).unwrap());
-    mask >> (signal.as_raw() - 1) & 1 == 1
 }
 
 /// Builds the command from the current sources, like the tests themselves, and returns its path.

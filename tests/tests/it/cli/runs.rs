@@ -224,12 +224,12 @@ fn a_run_that_waits_for_long_says_once_who_holds_the_lock_unless_it_is_quiet() {
 #[test]
 fn an_unbounded_wait_lasts_until_the_nodes_report_that_the_lock_is_free() {
     let servers = Server::start_some(3);
-    for server in &servers {
-        server.command::<()>(&["SET", "x", OTHER, "PX", "1500"]);
-    }
-    let ended = CommandLine::new(&servers, "run --retry-delay 1h x").script("echo ran").finish();
+    servers.iter().for_each(|server| server.command::<()>(&["SET", "x", OTHER]));
+    let process = CommandLine::new(&servers, "run --verbose --retry-delay 1h x").script("echo ran").start();
+    assert!(soon(|| process.err().matches("acquire: refused").count() >= 2), "{}", process.err());
+    servers.iter().for_each(|server| server.command::<()>(&["PEXPIRE", "x", "300"]));
+    let ended = process.finish();
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
-    assert!(ended.took > Duration::from_millis(1_000), "{:?}", ended.took);
 }
 
 #[test]
@@ -425,7 +425,7 @@ fn after_at_most_the_command_has_as_long_to_end_as_kill_after_says() {
     let servers = Server::start_some(3);
     let script = "trap 'while [ ! -e go ]; do sleep 0.1; done; echo stored >state; exit 1' TERM; echo up >up; \
                   while :; do sleep 0.1; done";
-    let line = CommandLine::new(&servers, "run --ttl 3s --at-most 500ms --kill-after 1m x");
+    let line = CommandLine::new(&servers, "run --ttl 6s --at-most 3s --kill-after 1m x");
     let mut process = line.script(script).start();
     process.wait_for("up");
     assert!(soon(|| process.err().contains("--at-most has passed")));

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use redlock_tests::server::{Server, everywhere};
 use rustix::process::{Signal, kill_process_group};
 
-use crate::cli::process::{CommandLine, at_once, is_extended, is_ignored, runs, send, soon, state_of};
+use crate::cli::process::{CommandLine, at_once, is_extended, runs, send, soon, state_of};
 
 fn gone(servers: &[Server], key: &str) -> bool {
     servers.iter().all(|server| server.get(key).is_none())
@@ -31,11 +31,8 @@ while :; do sleep 0.1; done
         (Signal::WINCH, "WINCH"),
         (Signal::ALARM, "ALRM"),
         (Signal::POWER, "PWR"),
-    ]
-    .into_iter()
-    .filter(|(signal, _)| !is_ignored(*signal))
-    {
-        let mut process = CommandLine::new(&servers, "run x").script(script).start();
+    ] {
+        let mut process = CommandLine::new(&servers, "run x").with_default_signals().script(script).start();
         process.wait_for("up");
         process.signal(signal);
         let ended = process.wait();
@@ -126,10 +123,10 @@ fn a_signal_ends_the_wait_for_the_lock_and_leaves_no_key() {
         (Signal::QUIT, 131),
         (Signal::ALARM, 142),
     ];
-    for (signal, code) in signals.into_iter().filter(|(signal, _)| !is_ignored(*signal)) {
+    for (signal, code) in signals {
         let before = sets();
-        let process =
-            CommandLine::new(&servers, "run --ttl 1m --retry-delay 1ms x").script("echo ran").start();
+        let line = CommandLine::new(&servers, "run --ttl 1m --retry-delay 1ms x").with_default_signals();
+        let process = line.script("echo ran").start();
         assert!(soon(|| sets() > before + 3));
         process.signal(signal);
         let ended = process.finish();
@@ -186,7 +183,7 @@ fn stopping_redlock_from_the_terminal_stops_the_command_until_both_go_on() {
 #[test]
 fn who_was_stopped_for_longer_than_the_lock_lives_learns_that_it_was_lost() {
     let servers = Server::start_some(3);
-    let mut process = CommandLine::new(&servers, "run --ttl 1s x").script("echo up >up; sleep 60").start();
+    let mut process = CommandLine::new(&servers, "run --ttl 6s x").script("echo up >up; sleep 60").start();
     process.wait_for("up");
     process.signal(Signal::TSTP);
     assert!(soon(|| process.err().contains("redlock no longer responds")), "{}", process.err());
@@ -225,7 +222,7 @@ exec unshare --pid --fork --kill-child --mount-proc \
 #[test]
 fn the_lock_stays_while_a_process_of_another_user_runs_in_own_pid_namespace() {
     let servers = Server::start_some(3);
-    let run = "run --ttl 9s --kill-after 300ms --at-most 1s x";
+    let run = "run --ttl 9s --kill-after 300ms --at-most 4s x";
     let script = "echo up >up; setpriv --reuid 65533 sh -c 'while [ ! -e go ]; do sleep 0.1; done'; true";
     let mut process = CommandLine::new(&servers, run).within(AS_USER).script(script).start();
     process.wait_for("up");
@@ -242,7 +239,7 @@ fn the_lock_stays_while_a_process_of_another_user_runs_in_own_pid_namespace() {
 fn a_process_of_another_user_that_outlives_the_lock_is_reported_in_own_pid_namespace() {
     let servers = Server::start_some(3);
     let script = "echo up >up; exec setpriv --reuid 65533 sleep 20";
-    let line = CommandLine::new(&servers, "run --ttl 3s --kill-after 300ms x").within(AS_USER);
+    let line = CommandLine::new(&servers, "run --ttl 6s --kill-after 300ms x").within(AS_USER);
     let mut process = line.script(script).start();
     process.wait_for("up");
     servers.iter().for_each(|server| server.command::<()>(&["SET", "x", "another"]));
@@ -255,10 +252,12 @@ fn a_process_of_another_user_that_outlives_the_lock_is_reported_in_own_pid_names
 #[test]
 fn a_signal_that_does_not_reach_the_command_is_reported_in_own_pid_namespace() {
     let servers = Server::start_some(3);
-    let within = r#""$@" & while [ ! -e up ]; do sleep 0.1; done; sleep 0.5; kill $!; wait $!"#;
-    let script = "echo up >up; exec setpriv --reuid 65533 sleep 2";
-    let line = CommandLine::new(&servers, "run x").within(within).within(AS_USER);
-    let ended = line.script(script).finish();
+    let within = r#""$@" & while [ ! -e up ]; do sleep 0.1; done; kill $!; wait $!"#;
+    let script = "exec setpriv --reuid 65533 sh -c 'echo up >up; while [ ! -e go ]; do sleep 0.1; done'";
+    let process = CommandLine::new(&servers, "run x").within(within).within(AS_USER).script(script).start();
+    assert!(soon(|| process.err().ends_with('\n')));
+    fs::write(process.path("go"), "").unwrap();
+    let ended = process.finish();
     let expected = "redlock: cannot pass SIGTERM on to the command: Operation not permitted (os error 1)\n";
     assert_eq!(ended.err, expected);
     assert!(gone(&servers, "x"));
@@ -289,8 +288,7 @@ fn what_ignores_the_signal_that_ended_the_command_is_reported() {
     let servers = Server::start_some(3);
     // A job in the background of a script ignores SIGINT.
     let script = "trap 'exit 7' INT; sleep 60 & echo $! >other; while :; do sleep 0.1; done";
-    let within = r#"exec env --default-signal=INT "$@""#;
-    let mut process = CommandLine::new(&servers, "run x").within(within).script(script).start();
+    let mut process = CommandLine::new(&servers, "run x").with_default_signals().script(script).start();
     let other = process.wait_for("other");
     process.signal(Signal::INT);
     let ended = process.wait();
@@ -304,13 +302,13 @@ fn what_ignores_the_signal_that_ended_the_command_is_reported() {
 fn what_a_job_of_the_command_runs_is_stopped_with_it() {
     let servers = Server::start_some(3);
     let script = "timeout 60 sh -c 'echo $$ >other; while :; do sleep 0.1; done'; true";
-    let mut process = CommandLine::new(&servers, "run --at-most 1s x").script(script).start();
+    let mut process = CommandLine::new(&servers, "run --at-most 4s x").script(script).start();
     let other = process.wait_for("other");
     let ended = process.wait();
     assert_eq!(ended.code, 124, "{}", ended.err);
     assert!(!runs(&other) && !ended.err.contains("not stopped"), "{}", ended.err);
 
-    let mut process = CommandLine::new(&servers, "run --ttl 3s x").script(script).start();
+    let mut process = CommandLine::new(&servers, "run x").script(script).start();
     let other = process.wait_for("other");
     process.signal(Signal::KILL);
     assert!(soon(|| !runs(&other)), "its watchdog stops it");

@@ -8,7 +8,7 @@ use rustix::{
     pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
 };
 
-use crate::cli::process::{CommandLine, Process, is_extended, is_ignored, send, soon, state_of};
+use crate::cli::process::{CommandLine, Process, is_extended, send, soon, state_of};
 
 /// A terminal, and `redlock run` in front of it, whose command is in the background.
 struct Terminal {
@@ -41,9 +41,9 @@ fn gone(servers: &[Server]) -> bool {
 fn keys_end_a_command_that_is_stopped_because_it_wants_the_terminal() {
     let servers = Server::start_some(3);
     let keys = [(b"\x03", Signal::INT, 130), (b"\x1c", Signal::QUIT, 131)];
-    for (key, signal, code) in keys.into_iter().filter(|(_, signal, _)| !is_ignored(*signal)) {
+    for (key, signal, code) in keys {
         let line = CommandLine::new(&servers, "run --ttl 1m x").arguments(["--", "cat"]);
-        let mut terminal = Terminal::start(line);
+        let mut terminal = Terminal::start(line.with_default_signals());
         terminal.wait_until_it_is_stopped();
         terminal.keyboard.write_all(key).unwrap();
         let ended = terminal.process.wait();

@@ -250,7 +250,7 @@ fn an_early_sigterm_to_every_process_leaves_no_command_without_a_watchdog() {
 fn a_command_begins_when_its_watchdog_knows_it() {
     let servers = Server::start_some(3);
     let run = |number| {
-        let line = CommandLine::new(&servers, &format!("run --ttl 1s --kill-after 100ms x{number}"));
+        let line = CommandLine::new(&servers, &format!("run --kill-after 100ms x{number}"));
         let process = line.script("echo $$ >up; kill -9 $PPID; exec sleep 60").start();
         assert!(soon(|| process.read("up").ends_with('\n')), "{}", process.err());
         process

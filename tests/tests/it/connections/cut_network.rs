@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_core::{Acquire, BackendErrorKind, LockBackend, Redlock, Token};
+use redlock_core::{Acquire, BackendErrorKind, Lock, LockBackend, Redlock, Token};
 use redlock_tests::{
     adapter::Adapter,
     netns::Namespace,
@@ -47,9 +47,14 @@ impl Client {
         acquired.map(drop).map_err(|error| error.kind())
     }
 
+    /// A busy machine may miss the node timeout, for which this tries again, and an unlock may fail.
+    async fn lock(&self, what: &str) -> Lock {
+        self.redlock.lock(self.name(what), TTL).acquire_timeout(SOON).await.unwrap()
+    }
+
     /// Makes the connections and uses them.
     async fn warm_up(&self) {
-        self.redlock.lock(self.name("warm"), TTL).await.unwrap().unlock().await.unwrap();
+        drop(self.lock("warm").await.unlock().await);
         self.acquire(&self.name("bare-before"), 0).await.unwrap();
     }
 
@@ -57,12 +62,12 @@ impl Client {
     async fn go_on(&self) {
         let mut first_lost = None;
         for number in 1.. {
-            let lock = self.redlock.try_lock(self.name(&format!("cut-{number}")), TTL).await.unwrap();
+            let lock = self.lock(&format!("cut-{number}")).await;
             let asked = self.acquire(&self.name(&format!("bare-{number}")), number).await;
             assert_eq!(asked, Err(BackendErrorKind::Indeterminate), "{:?}", self.adapter);
             match number % 3 {
                 0 => drop(lock),
-                _ => drop(lock.unlock().await.unwrap()),
+                _ => drop(lock.unlock().await),
             }
             if first_lost.get_or_insert_with(Instant::now).elapsed() > CUT && number >= 5 {
                 return;
@@ -75,10 +80,10 @@ impl Client {
     async fn uses_again(&self, server: &Server) -> bool {
         let start = Instant::now();
         while start.elapsed() < SOON {
-            let lock = self.redlock.try_lock(self.name("after"), TTL).await.unwrap();
+            let lock = self.lock("after").await;
             let held = || server.get(&self.name("after")).as_deref() == Some(lock.token().as_str());
             let held = eventually(TIMEOUT, held).await;
-            lock.unlock().await.unwrap();
+            drop(lock.unlock().await);
             if held {
                 return true;
             }

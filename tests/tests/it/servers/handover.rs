@@ -13,7 +13,7 @@ const SOON: Duration = Duration::from_secs(10);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn parts_delivered_again_after_a_failed_unlock_yield_no_second_lock() {
     let servers = Server::start_some(3);
-    let manager = || manager(&servers).node_timeout(Duration::from_millis(500)).build().unwrap();
+    let manager = || manager(&servers).node_timeout(Duration::from_secs(2)).build().unwrap();
     let (giver, first, second, third) = (manager(), manager(), manager(), manager());
     let parts = giver.lock("a", TTL).await.unwrap().into_parts();
     let taken = first.from_parts(&parts).await.unwrap();

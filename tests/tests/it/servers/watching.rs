@@ -293,11 +293,15 @@ async fn without_the_permission_to_watch_the_delay_serves(#[values(RedisRs, Fred
     for server in &servers {
         let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~a"];
         server.command::<()>(&[&user[..], &rights].concat());
-        server.command::<()>(&["SET", "a", "theirs", "PX", "1000"]);
+        server.command::<()>(&["SET", "a", "theirs"]);
     }
     let urls = servers.iter().map(|server| format!("redis://locker:secret@{}", server.address()));
     let redlock = adapter.manager_of(urls).build().unwrap();
-    let lock = redlock.lock("a", TTL).retry_forever().retry_delay(Duration::from_millis(100)).await.unwrap();
+    let request = redlock.lock("a", TTL).retry_forever().retry_delay(Duration::from_millis(100));
+    let waiting = tokio::spawn(request.into_future());
+    assert!(eventually(LONG, || servers.iter().all(|server| server.calls("get") > 0)).await);
+    servers.iter().for_each(|server| server.command::<()>(&["DEL", "a"]));
+    let lock = waiting.await.unwrap().unwrap();
     assert!(lock.attempts() > 1);
     lock.unlock().await.unwrap();
 }

@@ -159,7 +159,7 @@ async fn the_gauge_of_a_node_follows_a_server_that_is_killed_and_restarted(
     let redlock = adapter.manager(&servers).build().unwrap();
     let gauge = format!(r#"redlock_node_healthy{{node="{}"}}"#, servers[0].address());
     let shown = async |redlock: &Redlock| {
-        redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap();
+        redlock.lock("x", s(60)).await.unwrap().unlock().await.unwrap();
         // So that replies after the quorum have arrived.
         tokio::time::sleep(Duration::from_millis(50)).await;
         scrape(&exporter)[&gauge]
