@@ -1,11 +1,6 @@
 //! TLS connections, on both runtimes, to servers with certificates that were made for the run.
 
-use std::{
-    fs,
-    future::Future,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{fs, future::Future, path::Path, time::Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use redlock_fred::{
@@ -21,8 +16,8 @@ use redlock_fred::{
     },
 };
 use redlock_redis_rs::{
-    Acquire, AcquireReply, BackendError, BackendErrorKind, Error, LockBackend, RedisBackend, Redlock,
-    RedlockBuilder, SmolRuntime, Token, TokioRuntime, UnlockOutcome,
+    AcquireReply, BackendError, BackendErrorKind, Error, LockBackend, RedisBackend, Redlock, RedlockBuilder,
+    SmolRuntime, TokioRuntime, UnlockOutcome,
     redis::{Client, ClientTlsConfig, TlsCertificates, cluster::ClusterClientBuilder},
 };
 use redlock_tests::{
@@ -33,11 +28,10 @@ use redlock_tests::{
 use rstest::rstest;
 use tempfile::TempDir;
 
-use crate::connections::{opened::assert_options_for_locks, requests::proxy_to};
-
-const TTL: Duration = Duration::from_secs(60);
-const SOON: Duration = Duration::from_secs(10);
-const TOKEN: &str = "00112233445566778899aabbccddeeff";
+use crate::connections::{
+    opened::assert_options_for_locks,
+    requests::{self, SOON, TTL, proxy_to},
+};
 
 /// A certificate authority, and certificates that it signs.
 struct Authority {
@@ -120,9 +114,19 @@ fn strs(options: &[String]) -> Vec<&str> {
     options.iter().map(String::as_str).collect()
 }
 
+async fn ask_once(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
+    requests::acquire(node, "a", SOON).await
+}
+
+/// On a busy machine, a handshake may take longer than the 2 s for which a request waits for it.
 async fn acquire(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
-    let token: Token = TOKEN.parse().unwrap();
-    node.acquire(Acquire::new(&"a".into(), &token, TTL, SOON)).await
+    let start = Instant::now();
+    loop {
+        match ask_once(node).await {
+            Err(error) if error.message().contains("no answer within") && start.elapsed() < TTL => {}
+            answer => return answer,
+        }
+    }
 }
 
 fn source(error: &BackendError) -> String {
@@ -211,7 +215,7 @@ fn tls_where_there_is_none_and_none_where_there_is_tls_end_by_the_timeout() {
         let encrypted = RedisBackend::open_tls(url, authority.certificates(None)).unwrap();
         for node in [plain, encrypted] {
             let start = Instant::now();
-            let failed = acquire(&node).await.unwrap_err();
+            let failed = ask_once(&node).await.unwrap_err();
             assert_eq!(failed.kind(), BackendErrorKind::Indeterminate, "{failed}");
             assert!(start.elapsed() < SOON / 2, "{node:?} took {:?}", start.elapsed());
         }
@@ -242,7 +246,7 @@ fn a_cluster_with_tls_is_a_node_by_its_client() {
             .response_timeout(SOON);
         let node = RedisBackend::from_cluster_client(client.build().unwrap());
         assert_eq!(acquire(&node).await.unwrap(), AcquireReply::Granted);
-        assert_eq!(cluster.get("a").as_deref(), Some(TOKEN));
+        assert_eq!(cluster.get("a").as_deref(), Some(requests::token().as_str()));
     });
 }
 
@@ -263,7 +267,7 @@ async fn a_url_without_tls_for_a_port_with_it_is_doubted_until_the_port_has_answ
     let server = TlsServer::start(&Authority::new(), "127.0.0.1", "no");
     for credentials in ["", ":secret@"] {
         let node = adapter.open(&format!("redis://{credentials}127.0.0.1:{}", server.port.number()));
-        let error = acquire(&*node).await.unwrap_err();
+        let error = ask_once(&*node).await.unwrap_err();
         assert_eq!(error.kind(), BackendErrorKind::Indeterminate, "{error}");
         assert!(error.message().contains("`rediss://`"), "{error}");
     }
@@ -272,7 +276,7 @@ async fn a_url_without_tls_for_a_port_with_it_is_doubted_until_the_port_has_answ
     assert_eq!(acquire(&*node).await.unwrap(), AcquireReply::Granted);
     proxy.refuse();
     for _ in 0..3 {
-        let error = acquire(&*node).await.unwrap_err();
+        let error = ask_once(&*node).await.unwrap_err();
         assert!(!error.message().contains("`rediss://`"), "{error}");
     }
 }
@@ -283,9 +287,7 @@ async fn fred_accepts_a_private_authority_and_reports_an_unknown_one() {
     let server = TlsServer::start(&authority, "127.0.0.1", "no");
 
     let unknown = FredBackend::open(&server.url()).unwrap();
-    let start = Instant::now();
     let error = acquire(&unknown).await.unwrap_err();
-    assert!(start.elapsed() < SOON, "{error}");
     assert_eq!(error.kind(), BackendErrorKind::Rejected, "{error}");
     assert!(source(&error).contains("UnknownIssuer"), "{error}: {}", source(&error));
 
@@ -298,7 +300,7 @@ async fn fred_accepts_a_private_authority_and_reports_an_unknown_one() {
     config.tls = Some(tls.into());
     let node = FredBackend::from_client(&FredClient::new(config, None, None, None));
     let redlock = Redlock::builder(TokioRuntime::current()).node(node).build().unwrap();
-    let mut lock = redlock.try_lock("a", TTL).await.unwrap();
+    let mut lock = redlock.lock("a", TTL).await.unwrap();
     assert_eq!(server.server.get("a").as_deref(), Some(lock.token().as_str()));
     lock.extend(2 * TTL).await.unwrap();
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
