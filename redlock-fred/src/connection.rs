@@ -5,7 +5,7 @@ use std::{
     pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use fred::{
@@ -109,7 +109,12 @@ async fn send(
 pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> {
     let why_not =
         if config.server.is_centralized() && !config.uses_tls() { not_connected } else { classify_setup };
-    let connected = Connected::new(client(config)).await;
+    let (start, step) = (Instant::now(), first_step(&config));
+    let mut connected = Connected::new(client(config.clone(), step)).await;
+    // No server was fast enough, so the line or a name server is slow.
+    if connected.is_err() && start.elapsed() >= step {
+        connected = Connected::new(client(config, SLOW_STEP)).await;
+    }
     connected.map(|connected| Connection(Arc::new(connected))).map_err(why_not)
 }
 
@@ -264,10 +269,13 @@ fn to_value(reply: Value) -> server::Value {
     }
 }
 
-/// A client with the options that a lock needs.
-pub(crate) fn client(config: Config) -> Client {
-    // One of several servers that hangs must not use up the time for the others.
-    let step = if config.server.is_centralized() { LONGEST_STEP } else { PATIENCE / 2 };
+/// The time for each step of connecting. One of several servers that hangs must not use up that of the others.
+pub(crate) fn first_step(config: &Config) -> Duration {
+    if config.server.is_centralized() { LONGEST_STEP } else { PATIENCE / 2 }
+}
+
+/// A client with the options that a lock needs, and this time for each step of connecting.
+pub(crate) fn client(config: Config, step: Duration) -> Client {
     let keep_alive = TcpKeepalive::new().with_time(PROBE);
     // By default, the kernel asks an idle host that has vanished again only after more than a minute.
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos", windows))]
@@ -294,6 +302,8 @@ pub(crate) fn client(config: Config) -> Client {
 /// How long the core waits for a connection. fred has a time for each step: reaching the server, and the
 /// login.
 const PATIENCE: Duration = Duration::from_secs(2);
+/// For servers that are all slow. A name server that is down costs 5 s.
+const SLOW_STEP: Duration = Duration::from_secs(10);
 /// Longer than the core lets an attempt go on.
 const LONGEST_STEP: Duration = Duration::from_secs(60);
 /// How often the kernel asks the other side of an idle connection whether it is there.

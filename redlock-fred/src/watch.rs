@@ -13,7 +13,7 @@ use redlock_core::{
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use crate::{
-    connection::{Connected, Connection, client},
+    connection::{Connected, Connection, client, first_step},
     error::not_connected,
 };
 
@@ -26,7 +26,8 @@ pub(crate) fn tracking(mut config: Config) -> Tracking<Connection> {
 }
 
 async fn connect(config: Config, reports: Reports) -> Result<Connection, BackendError> {
-    let client = client(config);
+    let step = first_step(&config);
+    let client = client(config, step);
     let invalidations = client.invalidation_rx();
     let connected = Connected::new(client).await.map_err(not_connected)?;
     let mut ended = connected.ended();

@@ -3,6 +3,8 @@
 #[cfg(feature = "sentinel")]
 use std::sync::Arc;
 use std::time::Duration;
+#[cfg(feature = "cluster")]
+use std::time::Instant;
 
 #[cfg(feature = "sentinel")]
 use futures_util::lock::Mutex;
@@ -10,14 +12,17 @@ use futures_util::lock::Mutex;
 use redis::ProtocolVersion;
 #[cfg(any(feature = "smol-rustls", feature = "tokio-rustls"))]
 use redis::TlsCertificates;
-#[cfg(feature = "cluster")]
-use redis::cluster::{ClusterClient, ClusterClientBuilder};
 #[cfg(feature = "sentinel")]
 use redis::sentinel::{SentinelClient, SentinelNodeConnectionInfo, SentinelServerType};
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, RedisError, RedisResult,
     aio::{AsyncPushSender, MultiplexedConnection},
     io::tcp::{TcpSettings, socket2::TcpKeepalive},
+};
+#[cfg(feature = "cluster")]
+use redis::{
+    cluster::{ClusterClient, ClusterClientBuilder, ClusterConfig},
+    cluster_async::ClusterConnection,
 };
 #[cfg(feature = "sentinel")]
 use redlock_core::PerRuntime;
@@ -175,7 +180,7 @@ impl Connector {
             // It is asked for its slots whenever it is connected to.
             #[cfg(feature = "cluster")]
             Self::Cluster(client) => {
-                let connection = client.get_async_connection().await.map_err(classify)?;
+                let connection = connect_to_cluster(client).await.map_err(classify)?;
                 return Ok(Connection::Cluster(Queued::new(connection)));
             }
             #[cfg(feature = "sentinel")]
@@ -216,6 +221,21 @@ impl Connector {
     }
 }
 
+/// redis-rs waits for each server of a Cluster, so one that hangs costs its whole timeout, which is short for
+/// that reason. If no server was fast enough, the line or a name server is slow, and they get more time.
+#[cfg(feature = "cluster")]
+async fn connect_to_cluster(client: &ClusterClient) -> RedisResult<ClusterConnection> {
+    let start = Instant::now();
+    match client.get_async_connection().await {
+        // The error of redis-rs does not tell a timeout from a refusal.
+        Err(_) if start.elapsed() >= CONNECT_TIMEOUT => {
+            let patient = ClusterConfig::new().set_connection_timeout(SLOW_CONNECT_TIMEOUT);
+            client.get_async_connection_with_config(patient).await
+        }
+        connected => connected,
+    }
+}
+
 fn config() -> AsyncConnectionConfig {
     // Each request has a timeout of its own, so the connection needs none.
     AsyncConnectionConfig::new()
@@ -252,6 +272,9 @@ const QUEUE: usize = 1 << 16;
 /// How long connecting to a server of a Cluster may take.
 #[cfg(feature = "cluster")]
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The same where all of them are slow. A name server that is down costs 5 s.
+#[cfg(feature = "cluster")]
+const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server of a Cluster may take for an answer.
 #[cfg(feature = "cluster")]
 const ANSWER: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@
 use std::{
     fmt,
     future::pending,
-    io,
+    io, mem,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU16, Ordering},
@@ -49,6 +49,7 @@ struct Mode {
     held: bool,
     refusing: bool,
     reply_delay: Duration,
+    login_delay: Duration,
 }
 
 #[derive(Default)]
@@ -161,6 +162,11 @@ impl Proxy {
         self.control.mode.send_modify(|mode| mode.reply_delay = delay);
     }
 
+    /// Delays the first reply over each new connection by this time, as a slow lookup or handshake would.
+    pub fn delay_logins(&self, delay: Duration) {
+        self.control.mode.send_modify(|mode| mode.login_delay = delay);
+    }
+
     /// Drops the replies to the next `replies` requests that contain `word` (EVAL, for example). The server
     /// runs them.
     pub fn eat_replies(&self, word: &str, replies: usize, then: Then) {
@@ -271,6 +277,7 @@ async fn pass(client: TcpStream, number: usize, control: &Control) -> io::Result
     let replies = async {
         let mut held = control.mode.subscribe();
         let mut buffer = vec![0; CHUNK];
+        let mut login_delay = control.mode.borrow().login_delay;
         loop {
             let read = from_server.read(&mut buffer).await?;
             let bytes = &buffer[..read];
@@ -285,7 +292,7 @@ async fn pass(client: TcpStream, number: usize, control: &Control) -> io::Result
                 }
                 continue;
             }
-            let delay = control.mode.borrow().reply_delay;
+            let delay = control.mode.borrow().reply_delay + mem::take(&mut login_delay);
             tokio::time::sleep(delay).await;
             let _ = held.wait_for(|mode| !mode.held).await;
             to_client.write_all(bytes).await?;

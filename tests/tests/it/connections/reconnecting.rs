@@ -11,8 +11,10 @@ use std::{
 
 use futures_util::future::join_all;
 use redlock_core::{AcquireReply as Vote, BackendErrorKind, LockBackend, UnlockOutcome};
+use redlock_redis_rs::RedisBackend;
 use redlock_tests::{
     adapter::Adapter,
+    cluster::Cluster,
     fake::{Fake, Reply},
     server::{Server, eventually, everywhere},
     sim_runtime::poll_once,
@@ -311,4 +313,21 @@ async fn a_connection_may_take_longer_than_requests_wait_for_it() {
         assert!(lock.is_ok(), "{adapter:?}: {lock:?}");
     }))
     .await;
+}
+
+/// At first each server of a Cluster has a second, as one that hangs must not keep the others from serving.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_to_a_cluster_may_take_longer_than_a_second() {
+    let (_cluster, proxies) = Cluster::start_behind_proxies(2, &[]);
+    proxies.iter().for_each(|proxy| proxy.delay_logins(Duration::from_millis(1_500)));
+    let url = proxies[0].url();
+    let nodes = [
+        ("redis-rs", Arc::new(RedisBackend::open_cluster([&url]).unwrap()) as _),
+        ("fred", Adapter::Fred.open(&url.replace("redis:", "redis-cluster:"))),
+    ];
+    let locks = nodes.map(|(name, node)| {
+        requests::manager_of([node]).lock(name, TTL).retry_forever().acquire_timeout(TTL).into_future()
+    });
+    let locks = join_all(locks).await;
+    assert!(locks.iter().all(Result::is_ok), "{locks:?}");
 }
