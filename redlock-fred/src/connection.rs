@@ -269,7 +269,7 @@ fn to_value(reply: Value) -> server::Value {
     }
 }
 
-/// The time for each step of connecting. One of several servers that hangs must not use up that of the others.
+/// The time for each step of connecting. One of several servers that hangs must not keep the others waiting.
 pub(crate) fn first_step(config: &Config) -> Duration {
     if config.server.is_centralized() { LONGEST_STEP } else { PATIENCE / 2 }
 }
