@@ -37,7 +37,7 @@ pub(super) async fn requests_take_effect_in_order(case: Case<'_>) -> Outcome {
 pub(super) async fn a_long_request_is_not_overtaken(case: Case<'_>) -> Outcome {
     let long = "x".repeat(1000);
     let other = |number| case.name(&format!("{number} {long}"));
-    // A backend with two connections takes the same one for both requests with every other key.
+    // A backend with two connections sends both requests over the same one for half of all keys.
     for round in 0..8 {
         let key = case.name(&format!("key {round}"));
         // It is neither the first nor the last one, by which a backend may choose a connection.
