@@ -62,13 +62,20 @@ impl Namespace {
     /// Blocks both directions, without any error. Each side gets a hardware address that does not exist for
     /// the other one, so its kernel sends and retransmits, and the other kernel drops the packets.
     pub fn cut(&self) {
-        self.neighbours(NOBODY, NOBODY);
+        self.cut_way_in();
+        self.way_out(NOBODY);
+    }
+
+    /// Blocks only what goes to the namespace. This begins and ends sooner, as no program has to enter that.
+    pub fn cut_way_in(&self) {
+        self.way_in(NOBODY);
     }
 
     /// Lets packets pass again.
     pub fn heal(&self) {
         let [here, there] = &self.hardware;
-        self.neighbours(here, there);
+        self.way_in(there);
+        self.way_out(here);
     }
 
     /// The words before a command that runs in the namespace.
@@ -80,16 +87,28 @@ impl Namespace {
         format!("198.18.{}.1", self.network)
     }
 
-    /// Sets the hardware address at which each side reaches the other one.
-    fn neighbours(&self, here: &str, there: &str) {
-        let fixed = ["nud", "permanent"];
-        let known = |address: &str, hardware: &str, device: &str| {
-            ["neigh", "replace", address, "lladdr", hardware, "dev", device].map(ToOwned::to_owned)
-        };
-        let ours = known(&self.address(), there, &self.device);
-        let theirs = known(&self.here(), here, "there");
-        ip(&[&strs(&ours)[..], &fixed].concat());
-        ip(&[&["-n", &self.name], &strs(&theirs)[..], &fixed].concat());
+    /// Sets the hardware address at which the host reaches the namespace.
+    fn way_in(&self, hardware: &str) {
+        let (address, device) = (self.address(), &self.device);
+        ip(&["neigh", "replace", &address, "lladdr", hardware, "dev", device, "nud", "permanent"]);
+    }
+
+    /// Sets the hardware address at which the namespace reaches the host.
+    fn way_out(&self, hardware: &str) {
+        let (address, name) = (self.here(), &self.name);
+        ip(&[
+            "-n",
+            name,
+            "neigh",
+            "replace",
+            &address,
+            "lladdr",
+            hardware,
+            "dev",
+            "there",
+            "nud",
+            "permanent",
+        ]);
     }
 }
 
@@ -110,10 +129,6 @@ impl fmt::Debug for Namespace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Namespace").field(&self.name).finish()
     }
-}
-
-fn strs(words: &[String]) -> Vec<&str> {
-    words.iter().map(String::as_str).collect()
 }
 
 fn ip(words: &[&str]) {

@@ -148,7 +148,7 @@ async fn an_idle_connection_survives_a_lost_packet() {
             assert!(start.elapsed() < 10 * SOON, "{adapter:?}: it is closed each time");
             let token = "0".repeat(40).parse().unwrap();
             drop(node.acquire(Acquire::new(&"a".into(), &token, TTL, SOON)).await);
-            namespace.cut();
+            namespace.cut_way_in();
             let is_lost = eventually(SOON, || unanswered(&server) != [0]).await;
             namespace.heal();
             assert!(is_lost, "{adapter:?}");

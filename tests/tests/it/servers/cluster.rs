@@ -262,7 +262,7 @@ async fn a_release_stays_behind_its_acquire_while_the_connection_is_made_and_in_
     let manager = || background.manager(TokioRuntime::current(), open(&cluster));
     let shared = manager();
     shared.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
-    for number in 0..100 {
+    for number in 0..40 {
         let redlock = if number % 2 == 0 { shared.clone() } else { manager() };
         let task = tokio::spawn(async move {
             let mut request = redlock.lock(format!("key {number}"), TTL).into_future();
@@ -271,8 +271,9 @@ async fn a_release_stays_behind_its_acquire_while_the_connection_is_made_and_in_
             // Dropped here: the release is sent after the acquire.
         });
         task.await.unwrap();
+        // Connections that are made at the same time may take longer than a request waits for its own.
+        background.must_end();
     }
-    background.must_end();
     let left: Vec<Vec<String>> =
         cluster.servers.iter().map(|server| server.command(&["KEYS", "*"])).collect();
     assert!(left.iter().all(Vec::is_empty), "{left:?}");

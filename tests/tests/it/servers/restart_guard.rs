@@ -101,17 +101,20 @@ async fn a_server_whose_uptime_was_asked_too_late_keeps_its_guard_whatever_may_v
             let manager = adapter.manager_of([proxy.url()]).max_ttl(MAX_TTL).node_timeout(NODE_TIMEOUT);
             manager.unknown_uptime_votes().build().unwrap()
         });
-        let held = holder.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap();
-        server.restart_empty();
-        burst(&other, &proxy).await;
-        let mut tries = 0;
-        while held.is_valid() {
-            let second = other.try_lock("a", MAX_TTL).await;
-            assert!(second.is_err() || !held.is_valid(), "{adapter:?}: two clients hold the lock");
-            tries += 1;
-            tokio::time::sleep(NODE_TIMEOUT / 50).await;
+        let (start, mut tries) = (Instant::now(), 0);
+        // A busy machine may take longer for the restart than the lock is valid, which shows nothing.
+        while tries == 0 {
+            assert!(start.elapsed() < 10 * SOON, "too slow to show anything");
+            let held = holder.lock("a", MAX_TTL).retry_forever().acquire_timeout(3 * SOON).await.unwrap();
+            server.restart_empty();
+            burst(&other, &proxy).await;
+            while held.is_valid() {
+                let second = other.try_lock("a", MAX_TTL).await;
+                assert!(second.is_err() || !held.is_valid(), "{adapter:?}: two clients hold the lock");
+                tries += 1;
+                tokio::time::sleep(NODE_TIMEOUT / 50).await;
+            }
         }
-        assert!(tries > 0, "too slow to show anything");
         drop(other.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap());
     };
     join_all([BOTH, BOTH].concat().into_iter().map(run)).await;
