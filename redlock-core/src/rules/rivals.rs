@@ -1,7 +1,7 @@
 //! When to ask for a lock that other clients may want. There is no clock and no async.
 //!
-//! * Who is told of a release asks at once, unless its last wait has shown that others come first. Those it
-//!   also lets go first when it comes back from its own lock.
+//! * Who is told of a release asks at once, unless its waits have shown that others come first. Those it also
+//!   lets go first when it comes back from its own lock.
 //! * Who has lost a race asks at a random moment the next time.
 //! * Who has had a lock for half a second, and for 200 trips, pauses once, and remembers nothing of it.
 
@@ -16,6 +16,8 @@ pub(crate) struct Rivals {
     ahead: u8,
     /// How many the present call has seen.
     seen: u8,
+    /// How many of them are taken for a crowd: all after a tie, else twice as many as the last call has seen.
+    credible: u8,
     /// Whether a node has refused the last lock.
     was_disputed: bool,
     /// Within which time the present call draws its moment.
@@ -59,7 +61,8 @@ impl Rivals {
     pub(crate) fn told(&mut self, draw: impl FnOnce(Duration) -> Duration) -> Duration {
         self.seen = self.seen.saturating_add(1);
         let drawn = if self.spread.is_zero() { Duration::ZERO } else { draw(self.spread) };
-        self.behind(self.ahead.saturating_sub(self.seen)) + drawn
+        // It is a trip earlier than a client that comes back, and lets as many go first.
+        self.behind(self.ahead.saturating_sub(self.seen)).saturating_sub(self.trip()) + drawn
     }
 
     /// Another client was faster, and the call has not asked. With the same spread, it would stay late.
@@ -80,15 +83,20 @@ impl Rivals {
             // The report was wrong, and more of them may be.
             Some(Holder::Same) => 2 * (self.spread + self.trip()),
         });
+        if winner == Some(Holder::Nobody) {
+            self.credible = u8::MAX;
+        }
     }
 
     /// The call has won, in a round that took so long. The next one waits for half of the releases that this
-    /// one has seen: with all of them, a client that was unlucky once would stay behind for ever.
+    /// one has seen: with all of them, a client that was unlucky once would stay behind for ever. So would one
+    /// that takes a single long wait for a crowd, where one client has had the lock again and again.
     pub(crate) fn won(&mut self, took: Duration) {
-        (self.ahead, self.expected) = match self.seen.min(64) {
+        (self.ahead, self.expected) = match self.seen.min(self.credible.clamp(2, 64)) {
             0 => (0, self.expected / 2),
             seen => ((seen / 2 + 1).max(self.ahead.saturating_sub(1)), self.expected.saturating_sub(1)),
         };
+        self.credible = self.seen.saturating_mul(2);
         (self.trip, self.seen, self.spread) = (took, 0, Duration::ZERO);
     }
 
@@ -136,8 +144,10 @@ mod tests {
             ("W c W c c W s W s", &[0, 10, 0, 0, 10], "a streak ends with one pause"),
             ("W - W c W - c", &[0, 0], "others have had time"),
             ("r t w c t w s", &[0, 6, 0, 0], "two take turns"),
-            ("r tttt w c ttt", &[0, 0, 0, 0, 18, 12, 6, 0], "half as many come first"),
-            ("r tttt w c w c w c w c w c", &[0, 0, 0, 0, 18, 6, 6, 6, 0], "they have gone"),
+            ("r tt w tttt w c ttt", &[0, 0, 4, 0, 0, 0, 18, 10, 4, 0], "half as many come first"),
+            ("r tttttt w c", &[0, 0, 0, 0, 0, 0, 12], "one long wait may be for a loop"),
+            ("x ooo tttttt w c", &[0, 0, 0, 0, 0, 0, 24], "but not after a tie"),
+            ("r tt w c w c w c w c w c", &[0, 0, 12, 6, 6, 6, 0], "they have gone"),
             ("r tw tw tw tw tw tw tw tw c tw c", &[0, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0], "reports prove nothing"),
             ("d c d c d c d c", &[6, 6, 6, 0], "a key that was left behind"),
             ("l t l t ot", &[5, 5, 0], "a race against one"),

@@ -218,6 +218,28 @@ fn a_few_managers_in_a_loop_have_similar_shares() {
     }
 }
 
+/// The newcomer loses each race until the loop pauses, and so sees as many releases as in a crowd.
+#[test]
+fn who_has_waited_long_for_a_loop_has_its_share_afterwards() {
+    for hold in [2, 3, 5, 10] {
+        harness(1).test(async |harness| {
+            let (start, had) = (harness.now(), [Cell::new(0), Cell::new(0)]);
+            let take_turns = async |number: usize| {
+                let redlock = harness.redlock();
+                harness.sleep(100 * number as u64).await;
+                while harness.now() - start < s(2) {
+                    let lock = redlock.lock("x", TTL).retry_forever().await.unwrap();
+                    had[number].update(|had| had + u32::from(harness.now() - start > s(1)));
+                    harness.sleep(hold).await;
+                    lock.unlock().await.unwrap();
+                }
+            };
+            tokio::join!(take_turns(0), take_turns(1));
+            assert!(10 * had[1].get() >= 8 * had[0].get(), "{hold} ms: {had:?}");
+        });
+    }
+}
+
 /// Its refusal looks like that for a rival.
 #[test]
 fn a_key_that_was_left_on_one_node_slows_only_the_first_locks() {
