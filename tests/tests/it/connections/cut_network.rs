@@ -1,8 +1,7 @@
 //! A network that is cut for seconds: the kernel drops every packet, and no side receives an error.
 
 use std::{
-    fs,
-    net::SocketAddrV4,
+    process::Command,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -126,14 +125,14 @@ async fn requests_made_while_the_network_was_cut_never_take_effect() {
     }
 }
 
-/// How many packets the kernel has sent without an answer over each open connection to a server.
+/// How many probes the kernel has sent without an answer over each open connection to a server. The kernel
+/// selects them, as a busy machine needs seconds for the ten thousand sockets that other tests leave.
 fn unanswered(server: &Server) -> Vec<u32> {
-    let address: SocketAddrV4 = server.address().parse().unwrap();
-    let address = format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port());
-    let table = fs::read_to_string("/proc/net/tcp").unwrap();
-    let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let open = rows.filter(|columns| columns[2] == address && columns[3] == "01");
-    open.map(|columns| columns[8].parse().unwrap()).collect()
+    let listed =
+        Command::new("ss").args(["-Htno", "state", "established", "dst", &server.address()]).output();
+    // A line ends with `timer:(keepalive,900ms,1)`.
+    let probes = |line: &str| line.rsplit_once(',')?.1.trim_end().strip_suffix(')')?.parse().ok();
+    String::from_utf8(listed.unwrap().stdout).unwrap().lines().map(|line| probes(line).unwrap_or(0)).collect()
 }
 
 /// The kernels ask each other about an idle connection now and then.
