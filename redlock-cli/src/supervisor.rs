@@ -160,7 +160,8 @@ impl Supervisor<'_> {
                     self.look_after(running, lease, watchdog, &mut noticed, now);
                     reap_orphans(&waited_for);
                 }
-                (Some(why @ StopReason::EndedTooLate), _) => {
+                // A watchdog that has acted was dismissed above, and may not have sent its SIGKILL yet.
+                (Some(why @ StopReason::EndedTooLate), _) if !seen.has_stalled => {
                     self.report(why);
                     return Err(why);
                 }

@@ -184,9 +184,6 @@ fn a_command_that_the_watchdog_has_stopped_did_not_end_by_itself() {
         let ended = process.wait();
         assert_eq!(ended.code, 79, "{script}: {ended:?}");
         let background = process.read("background");
-        let is_gone = || background.is_empty() || !runs(background.trim());
-        // On a busy machine the lock may have ended by now, and then only the watchdog stops the rest.
-        let is_late = ended.err.contains("was lost before the command ended");
-        assert!(is_gone() || is_late && soon(is_gone), "it goes on in the background: {}", ended.err);
+        assert!(background.is_empty() || !runs(background.trim()), "it goes on: {}", ended.err);
     });
 }

@@ -246,6 +246,28 @@ fn an_early_sigterm_to_every_process_leaves_no_command_without_a_watchdog() {
     });
 }
 
+/// The end of the watchdog stands for one that a busy machine lets send its SIGKILL too late.
+#[test]
+fn what_the_watchdog_has_begun_to_stop_is_killed_when_redlock_is_back_after_the_lock() {
+    let servers = Server::start_some(3);
+    let script = r#"sh -c 'trap "" TERM; exec sleep 100' & echo $! >background
+        trap 'exit 0' TERM; echo $$ >up; while :; do sleep 0.1; done"#;
+    let mut process = CommandLine::new(&servers, "run --ttl 6s x").script(script).start();
+    let (command, background) = (process.wait_for("up"), process.wait_for("background"));
+    let watchdog = watchdog_of(&process).unwrap();
+    process.signal(Signal::STOP);
+    assert!(soon(|| !runs(&command)), "{}", process.err());
+    send(&watchdog, Signal::KILL);
+    assert!(soon(|| gone(&servers)));
+    process.signal(Signal::CONT);
+    let ended = process.wait();
+    let goes_on = runs(&background);
+    if goes_on {
+        send(&background, Signal::KILL);
+    }
+    assert_eq!((ended.code, goes_on), (79, false), "{}", ended.err);
+}
+
 #[test]
 fn a_command_begins_when_its_watchdog_knows_it() {
     let servers = Server::start_some(3);
