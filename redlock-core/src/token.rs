@@ -31,8 +31,12 @@ impl Token {
         if draw.is_of_system() {
             bytes.iter_mut().zip(now().as_nanos().to_le_bytes()).for_each(|(byte, time)| *byte ^= time);
         }
-        let digits = bytes.map(|byte| [byte >> 4, byte & 0xf].map(|nibble| DIGITS[usize::from(nibble)]));
-        Self(str::from_utf8(digits.as_flattened()).expect("hex digits").into())
+        let digit = |nibble: u8| nibble + if nibble < 10 { b'0' } else { b'a' - 10 };
+        let mut digits = [0; 2 * BYTES];
+        for (pair, byte) in digits.chunks_exact_mut(2).zip(bytes) {
+            (pair[0], pair[1]) = (digit(byte >> 4), digit(byte & 0xf));
+        }
+        Self(str::from_utf8(&digits).expect("hex digits").into())
     }
 
     /// The text with this token, or more than its prefix, cut to that; `None` when it has neither.
@@ -104,7 +108,6 @@ pub struct InvalidToken;
 /// that it is held.
 pub(crate) const SHARED: &str = "(shared)";
 
-const DIGITS: &[u8; 16] = b"0123456789abcdef";
 const BYTES: usize = 20;
 const ACCEPTED_DIGITS: std::ops::RangeInclusive<usize> = 32..=128;
 

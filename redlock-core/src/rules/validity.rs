@@ -59,9 +59,10 @@ impl Drift {
     /// `ttl x factor + 2 ms`, rounded up. The 2 ms are for the nodes' expiry, which counts whole
     /// milliseconds.
     pub(crate) fn of(self, ttl: Ttl) -> Duration {
-        // At most 100 years x 1e9, well within 128 bits; the quotient is at most the TTL, plus one.
-        let nanos = (ttl.get().as_nanos() * u128::from(self.billionths)).div_ceil(1_000_000_000);
-        Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)) + EXPIRY_PRECISION
+        // Each second drifts by `billionths` nanoseconds. What is left of the TTL is rounded up.
+        let (seconds, millis) = (ttl.millis / 1_000, ttl.millis % 1_000);
+        let rest = (millis * self.billionths).div_ceil(1_000);
+        Duration::from_nanos(seconds.saturating_mul(self.billionths).saturating_add(rest)) + EXPIRY_PRECISION
     }
 
     /// The shortest TTL of which drift leaves `validity`, but `longest` at most.

@@ -43,6 +43,7 @@ impl<T: Send + Sync + 'static> PerRuntime<T> {
     }
 
     /// The value of the runtime that the caller is in.
+    #[inline]
     pub fn get(&self) -> Arc<T> {
         #[cfg(feature = "tokio")]
         if let Some(value) = self.own.get(&self.make) {

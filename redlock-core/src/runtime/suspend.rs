@@ -50,7 +50,12 @@ impl SuspendedTime {
     fn count(&self, suspended: Duration) -> Duration {
         let more = suspended.saturating_sub(self.at_start);
         let nanos = u64::try_from(more.as_nanos()).unwrap_or(u64::MAX);
-        Duration::from_nanos(self.counted.fetch_max(nanos, Ordering::Relaxed).max(nanos))
+        // Nearly no reading is higher, and each write would take the memory away from all other cores.
+        let counted = self.counted.load(Ordering::Relaxed);
+        if nanos > counted {
+            self.counted.fetch_max(nanos, Ordering::Relaxed);
+        }
+        Duration::from_nanos(counted.max(nanos))
     }
 }
 
