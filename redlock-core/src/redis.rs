@@ -20,6 +20,7 @@
 //! The conformance suite (the module `conformance`, behind the feature of this name) checks the resulting
 //! backend.
 
+mod call;
 mod command;
 mod denial;
 mod dialect;

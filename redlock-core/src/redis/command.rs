@@ -3,6 +3,8 @@
 
 use std::{fmt, iter, sync::LazyLock, time::Duration};
 
+use smallvec::SmallVec;
+
 use super::{
     reply::{Reply, Shape},
     scripts::{self, Script},
@@ -218,12 +220,15 @@ impl<'a> Command<'a> {
         Self { name: "SET", rest, shape: Shape::Value, ..Self::without_script(request.resources) }
     }
 
-    /// For one key. Replies 1 when it held the token and is removed, else 0.
-    pub(super) fn release_natively(request: &Release<'a>, removal: Removal) -> Self {
-        Self::remove(removal, request.resources, request.token.as_str())
+    /// As [`Command::release`]; with a removal, by that, and for one key.
+    pub(super) fn release_by(request: &Release<'a>, removal: Option<Removal>) -> Self {
+        match removal {
+            Some(removal) => Self::remove(removal, request.resources, request.token.as_str()),
+            None => Self::release(request),
+        }
     }
 
-    /// For one key. As [`Command::release_natively`], with a token that nobody has: whether the server has
+    /// For one key. As [`Command::release_by`], with a token that nobody has: whether the server has
     /// the command, and the user may call it.
     pub(super) fn probe(keys: &'a Resources, removal: Removal) -> Self {
         Self::remove(removal, keys, NOBODY)
@@ -270,9 +275,9 @@ impl<'a> Command<'a> {
         self.script.map(|script| script.hash)
     }
 
-    /// The same with the hash in place of the script, for a server that has it.
-    pub(super) fn by_hash(self) -> Self {
-        Self { name: "EVALSHA", ..self }
+    /// Puts the hash in place of the script, for a server that has it.
+    pub(super) fn name_by_hash(&mut self) {
+        self.name = "EVALSHA";
     }
 
     /// The name.
@@ -289,14 +294,23 @@ impl<'a> Command<'a> {
 
     /// What follows the name, in its order.
     pub fn arguments(&self) -> impl Iterator<Item = Argument<'a>> + use<'a> {
-        let count = Argument::Number(self.number_of_keys() as u64);
-        let script = self.script.map(|script| self.script().unwrap_or(script.hash));
-        let script = script.map(|script| [Argument::Text(script), count]);
-        let all = self.keys;
-        let side_key = move |kind, resource| Argument::Side(SideKey::new(resource, kind));
-        let beside = self.beside.iter().flat_map(move |kind| all.iter().map(move |one| side_key(*kind, one)));
-        let keys = self.keys.iter().map(Argument::Text).chain(beside);
-        script.into_iter().flatten().chain(keys).chain(self.rest.into_iter().flatten())
+        let mut all = SmallVec::<[_; 8]>::new();
+        self.for_each_argument(|argument| all.push(argument));
+        all.into_iter()
+    }
+
+    /// Passes the [arguments](Self::arguments) on one by one, which takes less time than to iterate over them.
+    #[inline]
+    pub fn for_each_argument(&self, mut take: impl FnMut(Argument<'a>)) {
+        if let Some(script) = self.script {
+            take(Argument::Text(self.script().unwrap_or(script.hash)));
+            take(Argument::Number(self.number_of_keys() as u64));
+        }
+        self.keys.iter().for_each(|key| take(Argument::Text(key)));
+        for kind in self.beside {
+            self.keys.iter().for_each(|key| take(Argument::Side(SideKey::new(key, *kind))));
+        }
+        self.rest.iter().flatten().copied().for_each(take);
     }
 
     /// How many [arguments](Self::arguments) there are.
@@ -405,7 +419,7 @@ mod tests {
 
         let release = Release::new(&resources, &token, SECOND);
         let removals = [Removal::Delifeq, Removal::Delex];
-        let natively = removals.map(|removal| Command::release_natively(&release, removal));
+        let natively = removals.map(|removal| Command::release_by(&release, Some(removal)));
         assert_eq!(natively.map(|command| command.name()), ["DELIFEQ", "DELEX"]);
         assert_eq!(natively.map(words), [vec!["a", token.as_str()], vec!["a", "IFEQ", token.as_str()]]);
         let probes = removals.map(|removal| words(Command::probe(&resources, removal)));
@@ -415,7 +429,8 @@ mod tests {
         assert_eq!((eval.name(), eval.first_key()), ("EVAL", 2));
         assert_eq!(eval.script(), words(eval).first().map(String::as_str));
         assert_eq!(words(eval)[1..], ["1", "a", token.as_str()]);
-        let by_hash = eval.by_hash();
+        let mut by_hash = eval;
+        by_hash.name_by_hash();
         assert_eq!((by_hash.name(), by_hash.script(), by_hash.first_key()), ("EVALSHA", None, 2));
         assert_eq!((words(by_hash)[0].len(), &words(by_hash)[1..]), (40, &words(eval)[1..]));
     }
@@ -484,7 +499,7 @@ mod tests {
         let done = [1, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(accepted(Command::acquire(&acquire)), done);
         assert_eq!(accepted(Command::release(&release)), done);
-        assert_eq!(accepted(Command::release_natively(&release, Removal::Delex)), done);
+        assert_eq!(accepted(Command::release_by(&release, Some(Removal::Delex))), done);
         assert_eq!(accepted(Command::acquire_natively(&acquire)), [0, 0, 0, 0, 0, 1, 1, 0]);
         assert_eq!(accepted(Command::inspect(&Inspect::new(&resources, SECOND))), [1; 8]);
         assert_eq!(accepted(Command::annotate(&Annotate::new(&resources, &token, None, SECOND))), done);
@@ -498,7 +513,7 @@ mod tests {
     fn a_printed_command_has_no_token() {
         let (resources, token) = ("a".into(), "0123456789".repeat(4).parse().unwrap());
         let release = Release::new(&resources, &token, SECOND);
-        for command in [Command::release(&release), Command::release_natively(&release, Removal::Delifeq)] {
+        for command in [Command::release(&release), Command::release_by(&release, Some(Removal::Delifeq))] {
             let printed = format!("{command:?} {:?}", command.arguments().collect::<Vec<_>>());
             assert!(!printed.contains("0123"), "{printed}");
         }

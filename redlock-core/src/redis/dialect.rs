@@ -10,6 +10,7 @@ use super::{
 use crate::{
     backend::{Acquire, AcquireReply, BackendError, Release, ReleaseReply},
     resources::Resources,
+    runtime::rarely,
 };
 
 /// Acquires and releases by scripts. A user who may not run any can lock one resource where the server has
@@ -59,25 +60,35 @@ impl Dialect {
     where
         F: Future<Output = Result<Reply, BackendError>> + Send,
     {
+        self.acquire_by(&request, |form| send(form.acquire(&request))).await
+    }
+
+    /// As [`Dialect::acquire`], and `send` makes the command: the future has no room for that.
+    pub(super) async fn acquire_by<F>(
+        &self,
+        request: &Acquire<'_>,
+        send: impl Fn(Form) -> F + Send + Sync,
+    ) -> Result<AcquireReply, BackendError>
+    where
+        F: Future<Output = Result<Reply, BackendError>> + Send,
+    {
         let may_be_native = self.may_be_native(request.resources, request.shared);
         let is_native = may_be_native && self.removal().is_some();
-        let command =
-            if is_native { Command::acquire_natively(&request) } else { acquire_by_script(&request) };
-        let name = command.name();
-        match send(command).await {
+        let form = if is_native { Form::Native } else { Form::Script };
+        let error = match send(form).await {
             Ok(reply) if is_native => {
-                Ok(reply.acquired_natively(request.token)?.naming(request.names_holder))
+                return Ok(reply.acquired_natively(request.token)?.naming(request.names_holder));
             }
-            Ok(reply) => reply.acquired(),
-            Err(error) if may_be_native && is_denied(name, &error) => {
-                // No lock is acquired that this user could not release. In a box, as hardly any request comes here.
-                let removal =
-                    if is_native { None } else { Box::pin(find_removal(request.resources, &send)).await? };
-                *self.removal() = removal;
-                Err(if removal.is_some() { not_executed(&error) } else { in_every_form(&error) })
-            }
-            Err(error) => Err(error),
+            Ok(reply) => return reply.acquired(),
+            Err(error) => error,
+        };
+        if !(may_be_native && is_denied(form.acquire(request).name(), &error)) {
+            return Err(error);
         }
+        // No lock is acquired that this user could not release.
+        let removal = if is_native { None } else { rarely(find_removal(&send)).await? };
+        *self.removal() = removal;
+        Err(if removal.is_some() { not_executed(&error) } else { in_every_form(&error) })
     }
 
     /// Releases. The arguments are those of [`Dialect::acquire`].
@@ -94,30 +105,39 @@ impl Dialect {
     where
         F: Future<Output = Result<Reply, BackendError>> + Send,
     {
-        if !self.may_be_native(request.resources, request.shared) {
-            return send(Command::release(&request)).await?.released();
-        }
-        let known = *self.removal();
-        let forms = [known, None, Some(Removal::Delifeq), Some(Removal::Delex)];
-        let mut first_denial = None;
-        for removal in forms.into_iter().skip(usize::from(known.is_none())) {
-            let command = removal.map_or_else(
-                || Command::release(&request),
-                |removal| Command::release_natively(&request, removal),
-            );
-            let name = command.name();
-            match send(command).await {
-                Err(error) if is_denied(name, &error) => drop(first_denial.get_or_insert(error)),
+        self.release_by(&request, |removal| send(Command::release_by(&request, removal))).await
+    }
+
+    /// As [`Dialect::acquire_by`]. Without a removal, the command is the script.
+    pub(super) async fn release_by<F>(
+        &self,
+        request: &Release<'_>,
+        send: impl Fn(Option<Removal>) -> F + Send + Sync,
+    ) -> Result<ReleaseReply, BackendError>
+    where
+        F: Future<Output = Result<Reply, BackendError>> + Send,
+    {
+        let may_be_native = self.may_be_native(request.resources, request.shared);
+        let known = self.removal().filter(|_| may_be_native);
+        let is_denied =
+            |removal: Option<Removal>, error: &_| is_denied(removal.map_or("EVAL", Removal::name), error);
+        let denial = match send(known).await {
+            Err(error) if may_be_native && is_denied(known, &error) => error,
+            reply => return reply?.released(),
+        };
+        for removal in
+            [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != known)
+        {
+            match rarely(send(removal)).await {
+                Err(error) if is_denied(removal, &error) => {}
                 reply => {
-                    let reply = reply?.released();
-                    if removal != known {
-                        *self.removal() = removal;
-                    }
-                    return reply;
+                    let reply = reply?;
+                    *self.removal() = removal;
+                    return reply.released();
                 }
             }
         }
-        Err(first_denial.map_or_else(Reply::unexpected, |error| in_every_form(&error)))
+        Err(in_every_form(&denial))
     }
 
     fn may_be_native(&self, resources: &Resources, shared: bool) -> bool {
@@ -129,21 +149,33 @@ impl Dialect {
     }
 }
 
-fn acquire_by_script<'a>(request: &Acquire<'a>) -> Command<'a> {
-    let command = Command::acquire(request);
-    if request.names_holder { command.naming_holder() } else { command }
+/// What is sent for an acquire.
+#[derive(Clone, Copy)]
+pub(super) enum Form {
+    Script,
+    Native,
+    /// Whether the user could release it in this way.
+    Probe(Removal),
+}
+
+impl Form {
+    pub(super) fn acquire<'a>(self, request: &Acquire<'a>) -> Command<'a> {
+        match self {
+            Self::Script if request.names_holder => Command::acquire(request).naming_holder(),
+            Self::Script => Command::acquire(request),
+            Self::Native => Command::acquire_natively(request),
+            Self::Probe(removal) => Command::probe(request.resources, removal),
+        }
+    }
 }
 
 /// Finds the native removal for a user who may not run scripts.
-async fn find_removal<'a, F>(
-    keys: &'a Resources,
-    send: impl Fn(Command<'a>) -> F + Send + Sync,
-) -> Result<Option<Removal>, BackendError>
+async fn find_removal<F>(send: impl Fn(Form) -> F + Send + Sync) -> Result<Option<Removal>, BackendError>
 where
     F: Future<Output = Result<Reply, BackendError>> + Send,
 {
     for removal in [Removal::Delifeq, Removal::Delex] {
-        match send(Command::probe(keys, removal)).await.and_then(|reply| reply.released()) {
+        match send(Form::Probe(removal)).await.and_then(|reply| reply.released()) {
             Ok(_) => return Ok(Some(removal)),
             Err(error) if is_denied(removal.name(), &error) => {}
             Err(error) => return Err(error),

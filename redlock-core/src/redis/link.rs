@@ -219,12 +219,20 @@ impl<C: ClientConnection> Link<C> {
         }
     }
 
-    /// The reply to a command that has begun.
-    pub(super) async fn reply(&self, begun: Begun, deadline: &Deadline) -> Result<Value, BackendError> {
-        let under_way = UnderWay { link: self, deadline };
-        let (number, reply) = begun?.await;
-        mem::forget(under_way);
-        self.receive(number, reply)
+    /// Stands for a command until its reply is [received](UnderWay::receive).
+    pub(super) fn under_way<'a>(&'a self, deadline: &'a Deadline) -> UnderWay<'a, C> {
+        UnderWay { link: self, deadline }
+    }
+
+    /// The connection and its number, if that is open, and `suits` by what is known of its server.
+    pub(super) fn open(&self, now: Instant, suits: impl FnOnce(&KnownServer) -> bool) -> Option<(u64, C)> {
+        let state = self.state();
+        self.usable(&state, now).filter(|_| suits(&state.server)).map(|open| (state.made, open.clone()))
+    }
+
+    fn usable<'a>(&self, state: &'a State<C>, now: Instant) -> Option<&'a C> {
+        let Line::Open(open) = &state.line else { return None };
+        (self.is_given() || !open.is_closed() && !state.reconnect.is_silent(now)).then_some(open)
     }
 
     /// The reply was none to its command: the next ones may belong to other requests, too.
@@ -251,9 +259,7 @@ impl<C: ClientConnection> Link<C> {
     ) -> Begun {
         let now = deadline.begun;
         let mut state = self.state();
-        if let Line::Open(connection) = &state.line
-            && (self.is_given() || !connection.is_closed() && !state.reconnect.is_silent(now))
-        {
+        if let Some(connection) = self.usable(&state, now) {
             let (number, mut connection) = (state.made, connection.clone());
             let has_script = hash.is_some_and(|hash| state.server.has_script(hash));
             drop(state);
@@ -289,30 +295,38 @@ impl<C: ClientConnection> Link<C> {
 
     /// Reads a reply, and drops a connection that is broken or leads to the wrong server, unless it has been
     /// replaced already. Commands in flight keep it, and get their replies.
-    fn receive(&self, number: u64, reply: Result<Value, BackendError>) -> Result<Value, BackendError> {
+    fn receive(
+        &self,
+        number: u64,
+        reply: Result<Value, BackendError>,
+    ) -> (Result<Value, BackendError>, bool) {
         let said = if let Ok(Value::Error(line)) = &reply { Some(classify(line)) } else { None };
-        let (mut state, now) = (self.state(), now());
+        let mut state = self.state();
+        let is_replaced = number != state.made;
         if number != NONE && number <= state.out_of_step {
-            return Err(BackendError::new(BackendErrorKind::Indeterminate, "replies out of step"));
+            return (
+                Err(BackendError::new(BackendErrorKind::Indeterminate, "replies out of step")),
+                is_replaced,
+            );
         }
-        if number != NONE && number == state.made {
+        if number != NONE && !is_replaced {
             let is_over = match (&reply, &said) {
                 (Err(error), _) => {
-                    state.reconnect.given_up(now);
+                    state.reconnect.given_up(now());
                     error.is_disconnected()
                 }
                 // It may be the wrong server, too, behind an address that leads elsewhere by now.
                 (_, Some(said)) if is_not_now(said.kind, said.connection) => {
-                    state.reconnect.given_up(now);
+                    state.reconnect.given_up(now());
                     false
                 }
                 (_, said) => {
-                    state.reconnect.answered(now);
+                    state.reconnect.answered_at(now);
                     // A Cluster's connection finds its servers by itself. The wrong server stays while the
                     // next request would have to wait for the right one.
                     self.leads_to != LeadsTo::Cluster
                         && said.as_ref().is_some_and(|said| said.connection == Connection::Replace)
-                        && state.reconnect.may_begin(now)
+                        && state.reconnect.may_begin(now())
                 }
             };
             // While its successor is being made, requests wait for that.
@@ -321,13 +335,14 @@ impl<C: ClientConnection> Link<C> {
             }
         }
         drop(state);
-        match said {
+        let reply = match said {
             Some(said) if self.leads_to == LeadsTo::Server => {
                 Err(of_single_server(said.into(), "`open_cluster` or `redis-cluster://`"))
             }
             Some(said) => Err(said.into()),
             None => reply,
-        }
+        };
+        (reply, is_replaced)
     }
 
     fn state(&self) -> MutexGuard<'_, State<C>> {
@@ -337,9 +352,18 @@ impl<C: ClientConnection> Link<C> {
 
 /// Waiting for a reply. When it is dropped late, the command was given up without a reply; one whose caller
 /// left earlier says nothing about the connection.
-struct UnderWay<'a, C: ClientConnection> {
+pub(super) struct UnderWay<'a, C: ClientConnection> {
     link: &'a Link<C>,
     deadline: &'a Deadline,
+}
+
+impl<C: ClientConnection> UnderWay<'_, C> {
+    /// Also returns whether another connection has taken the place of the reply's.
+    pub(super) fn receive(self, (number, reply): Answer) -> (Result<Value, BackendError>, bool) {
+        let link = self.link;
+        mem::forget(self);
+        link.receive(number, reply)
+    }
 }
 
 impl<C: ClientConnection> Drop for UnderWay<'_, C> {

@@ -1,23 +1,16 @@
 //! A node over a client library: all of [`LockBackend`], as commands.
 
-use std::{
-    fmt,
-    future::{Future, ready},
-    pin::pin,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
-use futures_util::FutureExt as _;
 
 use super::{
+    call::Call,
     command::Command,
-    denial::{is_denied, is_hash_denied, not_executed},
+    denial::is_denied,
     known_server::now,
     link::{ClientConnection, Connect, Deadline, LeadsTo, Link},
     reply::Reply,
-    server_probe::ServerProbe,
     tracking::Tracking,
 };
 use crate::{
@@ -29,7 +22,7 @@ use crate::{
         watch::Watch,
     },
     resources::Resources,
-    runtime::{PerRuntime, within},
+    runtime::PerRuntime,
 };
 
 /// A Redis or Valkey server as a node, over a client library that connects and sends.
@@ -77,9 +70,13 @@ impl<C: ClientConnection> Node<C> {
         self
     }
 
-    fn call(&self, timeout: Duration, caller_enforces_timeout: bool) -> Call<C> {
-        let link = self.links.get();
-        Call { link, deadline: Deadline::after(timeout), is_cut_off: caller_enforces_timeout }
+    fn call<'a>(
+        &self,
+        timeout: Duration,
+        is_cut_off: bool,
+        counts_for: Option<&'a Resources>,
+    ) -> Call<'a, C> {
+        Call { link: self.links.get(), deadline: Deadline::after(timeout), is_cut_off, counts_for }
     }
 }
 
@@ -95,153 +92,46 @@ impl<C: ClientConnection> fmt::Debug for Node<C> {
     }
 }
 
-/// One request: its way, looked up once, and its time.
-struct Call<C: ClientConnection> {
-    link: Arc<Link<C>>,
-    deadline: Deadline,
-    /// Whether the caller drops it at the timeout.
-    is_cut_off: bool,
-}
-
-impl<C: ClientConnection> Call<C> {
-    /// Sends a command, once, and checks that the reply is one to it. The future has no room for the command.
-    fn send(&self, command: Command<'_>) -> impl Future<Output = Result<Reply, BackendError>> + Send {
-        let (hash, shape) = (command.hash().filter(|_| self.link.asks_server()), command.shape());
-        let mut has_it = false;
-        let begun = self.link.begin(self.deadline, hash, |has_script| {
-            has_it = has_script;
-            if has_it { C::pack(&command.by_hash()) } else { C::pack(&command) }
-        });
-        self.link.reply(begun, &self.deadline).map(move |reply| {
-            match (&reply, hash) {
-                (Err(error), _) if has_it && is_hash_denied(error) => return Err(self.denied(error)),
-                (Ok(_), Some(hash)) if !has_it => self.link.server(|server| server.learn_script(hash)),
-                _ => {}
-            }
-            let reply = reply?.into_reply();
-            if shape.has(&reply) { Ok(reply) } else { Err(self.unexpected()) }
-        })
-    }
-
-    /// Acquires one resource by the native command, as the server has told that it has that.
-    async fn acquire_natively(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        let reply = match self.send(Command::acquire_natively(&request)).await {
-            Err(error) if is_denied("SET", &error) => return Err(self.denied(&error)),
-            reply => reply?,
-        };
-        // What is no lock may be long, and a script does not return it.
-        if matches!(&reply, Reply::Text(value) if value.len() > LONGEST_VALUE) {
-            self.link.server(|server| server.distrust());
-        }
-        Ok(reply.acquired_natively(request.token)?.naming(request.names_holder))
-    }
-
-    /// Another server may have taken the place of the one that has said what it takes. Whoever sends the request
-    /// again has to know whether its release is behind it already.
-    fn denied(&self, error: &BackendError) -> BackendError {
-        self.link.server(|server| server.distrust());
-        not_executed(error).unsent().disconnected()
-    }
-
-    fn unexpected(&self) -> BackendError {
-        self.link.distrust();
-        Reply::unexpected()
-    }
-
-    /// Runs a request for as long as its caller does, or until the timeout. Requests are pinned where they
-    /// are made: each future that they move through would have room for them.
-    async fn limited<T>(
-        &self,
-        request: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, BackendError> {
-        if self.is_cut_off {
-            request.await
-        } else {
-            Box::pin(self.within(self.deadline.timeout, request)).await
-        }
-    }
-
-    async fn within<T>(
-        &self,
-        timeout: Duration,
-        request: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, BackendError> {
-        let Some(runtime) = C::runtime() else { return request.await };
-        within(&*runtime, timeout, request).await.unwrap_or_else(|| Err(self.link.timed_out(timeout)))
-    }
-
-    /// Runs a request whose reply counts together with those of other nodes, so the server has to be known. Most
-    /// requests find that it is, and have no part in the question.
-    async fn counted<T: Send>(
-        &self,
-        keys: &Resources,
-        request: impl Future<Output = Result<T, BackendError>> + Send,
-    ) -> Result<T, BackendError> {
-        let link = &self.link;
-        let is_known = || !link.asks_server() || link.server(|server| server.is_settled());
-        if !is_known() {
-            return Box::pin(self.asking(keys, self.limited(request))).await;
-        }
-        let reply =
-            self.limited(request).await.map_err(|error| link.server(|server| server.explain(error)))?;
-        if is_known() {
-            return Ok(reply);
-        }
-        // It came over a connection that was made meanwhile.
-        Box::pin(self.asking(keys, ready(Ok(reply)))).await
-    }
-
-    /// Runs a request, and asks the server about itself if that is due.
-    async fn asking<T: Send>(
-        &self,
-        keys: &Resources,
-        request: impl Future<Output = Result<T, BackendError>> + Send,
-    ) -> Result<T, BackendError> {
-        let link = &self.link;
-        let ask = || async {
-            let server = link.destination();
-            let question = server.question(keys, now, || link.is_connected(), |command| self.send(command));
-            self.within(ServerProbe::patience(self.deadline.left()), pin!(question)).await
-        };
-        link.destination().along_with(|| link.server(Arc::clone), ask, request).await
-    }
-}
-
 #[deny(clippy::missing_trait_methods, reason = "a default would hide what a server can do")]
 #[async_trait]
 impl<C: ClientConnection> LockBackend for Node<C> {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout);
-        let link = &call.link;
-        let acquiring = pin!(async {
-            if !request.shared
-                && request.resources.iter().len() == 1
-                && link.server(|server| server.says(|it| it.has_set))
-            {
-                return call.acquire_natively(request).await;
-            }
-            link.dialect.acquire(request, || 0, |command| call.send(command)).await
-        });
-        call.counted(request.resources, acquiring).await
+        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+        let is_plain = !request.shared && request.resources.iter().len() == 1;
+        if !(is_plain && call.link.server(|server| server.says(|it| it.has_set))) {
+            let request = &request;
+            let acquired =
+                call.link.dialect.acquire_by(request, |form| call.send(move || form.acquire(request))).await;
+            return acquired.map_err(|error| call.explain(error));
+        }
+        let reply = match call.send(|| Command::acquire_natively(&request)).await {
+            Err(error) if is_denied("SET", &error) => return Err(call.denied(&error)),
+            reply => reply?,
+        };
+        // What is no lock may be long, and a script does not return it.
+        if matches!(&reply, Reply::Text(value) if value.len() > LONGEST_VALUE) {
+            call.link.server(|server| server.distrust());
+        }
+        Ok(reply.acquired_natively(request.token)?.naming(request.names_holder))
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout);
-        let extending = pin!(async { call.send(Command::extend(&request)).await?.vote() });
-        call.counted(request.resources, extending).await
+        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+        call.send(|| Command::extend(&request)).await?.vote()
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout);
-        let link = &call.link;
-        let releasing = pin!(link.dialect.release(request, || 0, |command| call.send(command)));
-        call.limited(releasing).await
+        let call = self.call(request.timeout, request.caller_enforces_timeout, None);
+        let request = &request;
+        call.link
+            .dialect
+            .release_by(request, |removal| call.send(move || Command::release_by(request, removal)))
+            .await
     }
 
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout);
-        let replacing = pin!(async { call.send(Command::replace(&request)).await?.vote() });
-        call.counted(request.resources, replacing).await
+        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+        call.send(|| Command::replace(&request)).await?.vote()
     }
 
     fn can_fence(&self) -> bool {
@@ -249,21 +139,16 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     }
 
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout);
-        let acquiring = pin!(async {
-            if !request.names_holder {
-                return call.send(Command::acquire_fenced(&request)).await?.fenced();
-            }
-            let reply = call.send(Command::acquire_fenced(&request).naming_holder()).await?;
-            reply.held_by().map_or_else(|| reply.fenced(), |holder| Ok(FencedReply::HeldBy(holder)))
-        });
-        call.counted(request.resources, acquiring).await
+        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+        let command = || Command::acquire_fenced(&request);
+        let reply =
+            call.send(|| if request.names_holder { command().naming_holder() } else { command() }).await?;
+        reply.held_by().map_or_else(|| reply.fenced(), |holder| Ok(FencedReply::HeldBy(holder)))
     }
 
     async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout);
-        let raising = pin!(async { call.send(Command::raise(&request)).await?.fenced() });
-        call.counted(request.resources, raising).await
+        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+        call.send(|| Command::raise(&request)).await?.fenced()
     }
 
     fn can_share(&self) -> bool {
@@ -271,8 +156,8 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     }
 
     async fn hold_back(&self, request: HoldBack<'_>) -> Result<(), BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout);
-        call.limited(pin!(call.send(Command::hold_back(&request)))).await.map(drop)
+        let call = self.call(request.timeout, request.caller_enforces_timeout, None);
+        call.send(|| Command::hold_back(&request)).await.map(drop)
     }
 
     fn can_annotate(&self) -> bool {
@@ -280,23 +165,23 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     }
 
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout);
+        let call = self.call(request.timeout, request.caller_enforces_timeout, None);
         if call.link.server(|server| server.says(|it| it.denies_notes)) {
             return Err(BackendError::new(BackendErrorKind::Rejected, "its user may not write notes"));
         }
-        call.limited(pin!(call.send(Command::annotate(&request)))).await.map(drop)
+        call.send(|| Command::annotate(&request)).await.map(drop)
     }
 
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
-        let call = self.call(request.timeout, false);
+        let call = self.call(request.timeout, false, Some(request.resources));
         let notes = request.notes && !call.link.server(|server| server.says(|it| it.denies_notes));
         let request = Inspect { notes, ..request };
-        let looking = pin!(async {
+        call.with_care(async {
             let begun = call.link.begin(call.deadline, None, |_| C::pack(&Command::inspect(&request)));
-            let reply = call.link.reply(begun, &call.deadline).await?;
+            let reply = call.link.under_way(&call.deadline).receive(begun?.await).0?;
             reply.key_states(&request).ok_or_else(|| call.unexpected())
-        });
-        call.counted(request.resources, looking).await
+        })
+        .await
     }
 
     /// Rejected over a connection of the user's, and to a Cluster.

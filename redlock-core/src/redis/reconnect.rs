@@ -47,10 +47,15 @@ impl Reconnect {
 
     /// A request got a reply over the present connection.
     pub fn answered(&mut self, now: Instant) {
+        self.answered_at(|| now);
+    }
+
+    /// As [`Reconnect::answered`]. The clock is read only while the connection is new.
+    pub(crate) fn answered_at(&mut self, now: impl FnOnce() -> Instant) {
         self.silent_since = None;
         // One reply is not enough: a server that closes after each reply would get a connection for each
         // request.
-        if self.begun.is_some_and(|begun| now.saturating_duration_since(begun) >= STEADY) {
+        if !self.pause.is_zero() && self.begun.is_some_and(|begun| now() >= begun + STEADY) {
             self.pause = Duration::ZERO;
         }
     }
