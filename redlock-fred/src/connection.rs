@@ -61,8 +61,8 @@ impl ClientConnection for Connection {
         Packed { name: command.name(), arguments: to_arguments(command), first_key: command.first_key() }
     }
 
-    async fn send(&mut self, packed: Packed, timeout: Duration) -> Result<server::Value, BackendError> {
-        send(Box::pin(self.0.clone().attend(packed, timeout)), timeout).await
+    fn send(&mut self, packed: Packed, timeout: Duration) -> impl Future<Output = Sent> + Send {
+        Sending::new(Box::pin(self.0.clone().attend(packed, timeout)), timeout)
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {
@@ -85,24 +85,13 @@ impl ClientConnection for Given {
         Connection::pack(given)
     }
 
-    async fn send(&mut self, packed: Packed, timeout: Duration) -> Result<server::Value, BackendError> {
-        send(Box::pin(command(&self.0, packed, timeout)), timeout).await
+    fn send(&mut self, packed: Packed, timeout: Duration) -> impl Future<Output = Sent> + Send {
+        Sending::new(Box::pin(command(&self.0, packed, timeout)), timeout)
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {
         Connection::runtime()
     }
-}
-
-/// In a box from the start, as fred's future is large.
-async fn send(
-    command: BoxFuture<FredResult<Value>>,
-    timeout: Duration,
-) -> Result<server::Value, BackendError> {
-    let Ok(runtime) = Handle::try_current() else {
-        return Err(BackendError::new(BackendErrorKind::Rejected, "fred runs on tokio only"));
-    };
-    receive(Sending { command: Some(command), runtime }.await, timeout)
 }
 
 /// Connects to what the configuration leads to.
@@ -208,41 +197,61 @@ fn command(
 
 /// A command under way. When its caller leaves, it goes on in a task, so that its timeout takes effect.
 struct Sending {
+    /// In a box from the start, as fred's future is large.
     command: Option<BoxFuture<FredResult<Value>>>,
-    runtime: Handle,
+    timeout: Duration,
+    /// That of the first poll.
+    runtime: Option<Handle>,
+}
+
+type Sent = Result<server::Value, BackendError>;
+
+impl Sending {
+    fn new(command: BoxFuture<FredResult<Value>>, timeout: Duration) -> Self {
+        Self { command: Some(command), timeout, runtime: None }
+    }
 }
 
 impl Future for Sending {
-    type Output = FredResult<Value>;
+    type Output = Sent;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Sent> {
+        self.runtime = self.runtime.take().or_else(|| Handle::try_current().ok());
+        if self.runtime.is_none() {
+            return Poll::Ready(Err(BackendError::new(
+                BackendErrorKind::Rejected,
+                "fred runs on tokio only",
+            )));
+        }
         // Taken out while it is polled: one that has panicked is never polled again.
         let Some(mut command) = self.command.take() else { return Poll::Pending };
         let reply = command.as_mut().poll(cx);
         if reply.is_pending() {
             self.command = Some(command);
         }
-        reply
+        reply.map(|reply| receive(reply, self.timeout))
     }
 }
 
 impl Drop for Sending {
     fn drop(&mut self) {
-        if let Some(command) = self.command.take() {
-            self.runtime.spawn(command);
+        if let Some((command, runtime)) = self.command.take().zip(self.runtime.as_ref()) {
+            runtime.spawn(command);
         }
     }
 }
 
 pub(crate) fn to_arguments(command: &Command<'_>) -> Vec<Value> {
-    let mut arguments = Vec::with_capacity(command.len());
-    // Without a copy of its text.
-    arguments.extend(command.script().map(Value::from_static_str));
-    arguments.extend(command.arguments().skip(arguments.len()).map(|argument| match argument {
-        Argument::Text(text) => Value::from(text),
-        Argument::Side(key) => Value::from(key.to_string()),
-        Argument::Number(number) => Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)),
-    }));
+    let (mut arguments, mut script) = (Vec::with_capacity(command.len()), command.script());
+    command.for_each_argument(|argument| {
+        arguments.push(match (argument, script.take()) {
+            // Without a copy of its text.
+            (_, Some(script)) => Value::from_static_str(script),
+            (Argument::Text(text), _) => Value::from(text),
+            (Argument::Side(key), _) => Value::from(key.to_string()),
+            (Argument::Number(number), _) => Value::Integer(i64::try_from(number).unwrap_or(i64::MAX)),
+        });
+    });
     arguments
 }
 

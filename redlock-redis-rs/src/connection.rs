@@ -1,9 +1,9 @@
 //! The connections of redis-rs, as the core uses them.
 
-use std::{convert::Infallible, fmt, sync::Arc, time::Duration};
+use std::{convert::Infallible, fmt, pin::pin, sync::Arc, time::Duration};
 
 use redis::{
-    Cmd, Pipeline, RedisFuture, RedisWrite as _, Value,
+    Cmd, Pipeline, RedisFuture, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection},
 };
 #[cfg(feature = "smol")]
@@ -12,12 +12,15 @@ use redlock_core::SmolRuntime;
 use redlock_core::TokioRuntime;
 use redlock_core::{
     BackendError, Runtime,
-    redis::{self as server, Argument, ClientConnection, Command},
+    redis::{self as server, ClientConnection, Command},
 };
 
-use crate::error::{classify, error_line};
 #[cfg(feature = "cluster")]
 use crate::ordered_cluster::{self, Queued};
+use crate::{
+    error::{classify, error_line},
+    packed::Packed,
+};
 
 /// A connection to a node.
 #[derive(Clone)]
@@ -31,32 +34,50 @@ pub(crate) enum Connection<C> {
 }
 
 impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Connection<C> {
-    type Packed = Cmd;
+    type Packed = Packed;
 
-    fn pack(command: &Command<'_>) -> Cmd {
-        let size = USUAL_SIZE + command.script().map_or(0, str::len);
-        let mut packed = Cmd::with_capacity(command.len() + 1, size);
-        packed.arg(command.name());
-        // Not in a `for` loop: the iterator is a chain, and each step would ask all of its parts.
-        command.arguments().for_each(|argument| match argument {
-            Argument::Text(text) => {
-                packed.arg(text);
-            }
-            Argument::Side(key) => packed.write_arg_fmt(key),
-            Argument::Number(number) => {
-                packed.arg(number);
-            }
-        });
-        packed
+    fn pack(command: &Command<'_>) -> Packed {
+        Packed::new(command)
     }
 
-    async fn send(&mut self, packed: Cmd, _: Duration) -> Result<server::Value, BackendError> {
+    async fn send(&mut self, packed: Packed, _: Duration) -> Result<server::Value, BackendError> {
         let reply = match self {
-            Self::Server(connection) => unconstrained(connection.send_packed_command(&packed)).await,
+            // Pinned here, as it is too large to be moved.
+            Self::Server(connection) => {
+                unconstrained(pin!(connection.send_packed_command(&packed.command))).await
+            }
             #[cfg(feature = "cluster")]
-            Self::Cluster(connection) => unconstrained(connection.send(packed)).await,
-            Self::Given(connection) => unconstrained(connection.req_packed_command(&packed)).await,
+            Self::Cluster(connection) => {
+                let reply = unconstrained(connection.send(*packed.command)).await;
+                return self.read(reply);
+            }
+            Self::Given(connection) => unconstrained(connection.req_packed_command(&packed.command)).await,
         };
+        packed.recycle();
+        match reply {
+            Ok(Value::Nil) => Ok(server::Value::Nil),
+            Ok(Value::Int(number)) => Ok(server::Value::Number(number)),
+            reply => self.read(reply),
+        }
+    }
+
+    fn runtime() -> Option<Arc<dyn Runtime>> {
+        runtime()
+    }
+
+    fn is_closed(&self) -> bool {
+        match self {
+            #[cfg(feature = "cluster")]
+            Self::Cluster(connection) => connection.is_closed(),
+            Self::Server(_) | Self::Given(_) => false,
+        }
+    }
+}
+
+impl<C> Connection<C> {
+    /// Reads a reply that is neither nil nor a number, as those to a lock and an unlock are.
+    #[cold]
+    fn read(&self, reply: RedisResult<Value>) -> Result<server::Value, BackendError> {
         let error = match reply.and_then(Value::extract_error) {
             Ok(reply) => return Ok(to_value(reply)),
             Err(error) => error,
@@ -71,18 +92,6 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
         };
         let error = classify(error);
         Err(if is_over { error.disconnected() } else { error })
-    }
-
-    fn runtime() -> Option<Arc<dyn Runtime>> {
-        runtime()
-    }
-
-    fn is_closed(&self) -> bool {
-        match self {
-            #[cfg(feature = "cluster")]
-            Self::Cluster(connection) => connection.is_closed(),
-            Self::Server(_) | Self::Given(_) => false,
-        }
     }
 }
 
@@ -112,9 +121,6 @@ pub(crate) fn unconstrained<F: Future>(future: F) -> impl Future<Output = F::Out
 pub(crate) fn unconstrained<F: Future>(future: F) -> F {
     future
 }
-
-/// Of most commands, but for a script.
-const USUAL_SIZE: usize = 160;
 
 fn to_value(reply: Value) -> server::Value {
     match reply {

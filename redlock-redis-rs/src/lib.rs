@@ -34,6 +34,7 @@ mod lookup;
 mod open;
 #[cfg(all(feature = "cluster", any(feature = "smol", feature = "tokio")))]
 mod ordered_cluster;
+mod packed;
 #[cfg(any(feature = "smol", feature = "tokio"))]
 mod tls;
 #[cfg(any(feature = "smol", feature = "tokio"))]
