@@ -455,6 +455,12 @@ impl BackendError {
     /// that, such as a backend that wraps another.
     #[must_use]
     pub fn redact(mut self, token: &Token) -> Self {
+        self.cut_out(token);
+        self
+    }
+
+    /// As [`BackendError::redact`], in place.
+    pub(crate) fn cut_out(&mut self, token: &Token) {
         if let Some(cut) = token.cut_in(&self.cause.message) {
             self.cause.message = cut;
         }
@@ -468,7 +474,6 @@ impl BackendError {
                 self.cause.source = Some(Arc::new(Redacted(token.cut_in(&text).unwrap_or(text))));
             }
         }
-        self
     }
 
     /// The node did not reply within `timeout`.

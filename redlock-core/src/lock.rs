@@ -19,6 +19,7 @@ use crate::{
     resources::Resources,
     round::{self, WonRound, annotation, nodes::Nodes},
     rules::validity::Ttl,
+    runtime::rarely,
     telemetry::{Call, Kind, Loss, Outcome},
     token::Token,
 };
@@ -370,11 +371,14 @@ async fn release(state: &LeaseState, min: Option<Instant>) -> Result<UnlockOutco
         if let Some(remaining) = state.leave_to_ttl(min) {
             return Ok(UnlockOutcome::Kept { remaining });
         }
-        let has_lapsed = state.remaining().is_none();
-        state.end();
+        let has_lapsed = !state.end();
         // The removal is sent right behind the release, which does not wait for it.
         let released = state.take_ticket().pass_on_behind(round::release(nodes, claim));
-        match join(released, annotation::remove(nodes, claim)).await.0 {
+        let released = match claim.note {
+            Some(_) => rarely(join(released, annotation::remove(nodes, claim))).await.0,
+            None => released.await,
+        };
+        match released {
             Ok(true) => Ok(UnlockOutcome::Released),
             Err(lost) if !has_lapsed => Err(lost.into_holder_error(&claim.resources)),
             // The nodes say so, or have said nothing about a lock that has lapsed anyway.

@@ -33,6 +33,7 @@ pub(crate) mod ledger;
 pub(crate) mod node;
 pub(crate) mod nodes;
 pub(crate) mod reaper;
+pub(crate) mod request;
 pub(crate) mod takeover;
 pub(crate) mod votes;
 
@@ -207,22 +208,16 @@ impl Rollback {
     }
 
     /// Sends the requests.
-    pub(crate) async fn begin(mut self) {
-        self.fan_out.start(&mut Vec::new()).await;
+    pub(crate) async fn begin(self) {
+        self.fan_out.start().await;
     }
 
     /// Waits until the nodes that are known to hold the keys have removed them.
     pub(crate) async fn settle(mut self, nodes: &Nodes) {
-        let mut open: Vec<usize> =
-            (0..nodes.len()).filter(|node| self.claim.ledger.is_written(*node)).collect();
-        let mut replies = Vec::new();
-        self.fan_out.start(&mut replies).await;
-        loop {
-            open.retain(|node| replies.iter().all(|reply| reply.node != *node));
-            if open.is_empty() || !self.fan_out.next(&mut replies).await {
-                return;
-            }
-        }
+        let written: Vec<_> = (0..nodes.len()).filter(|node| self.claim.ledger.is_written(*node)).collect();
+        let has_replied =
+            |node: &usize, replies: &[NodeReply]| replies.iter().any(|reply| reply.node == *node);
+        self.fan_out.until(|replies| written.iter().all(|node| has_replied(node, replies))).await;
     }
 }
 
@@ -258,7 +253,7 @@ pub(crate) async fn extend(
     let in_time = votes.decided().is_some_and(|now| now < deadline);
     if !refused.is_empty() && in_time && !votes.tally().no_quorum_holds() {
         // Sent here, so that a later release is behind it; it completes in the background.
-        nodes.put_back(refused, claim, fence, ttl, timeout).start(&mut Vec::new()).await;
+        nodes.put_back(refused, claim, fence, ttl, timeout).start().await;
     }
     if won {
         nodes.telemetry().round(Verb::Extend, &claim.token, None, votes.tally());

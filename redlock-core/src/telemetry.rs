@@ -19,10 +19,10 @@ use std::{
     time::Instant,
 };
 
-use self::moment::Moment;
 pub(crate) use self::{
     call::{Call, Kind, Outcome},
     labels::{Label, Loss, Verb},
+    moment::Moment,
 };
 use crate::{
     backend::{BackendError, server::ServerRisk},
@@ -137,15 +137,25 @@ impl Telemetry {
         });
     }
 
-    /// One request to one node begins.
-    pub(crate) fn request<'a>(
-        &'a self,
-        clock: &'a dyn Runtime,
-        node: usize,
-        verb: Verb,
-        token: &'a Token,
-    ) -> Request<'a> {
-        Request { telemetry: self, clock, node, verb, token, start: Moment::now(clock) }
+    /// A request to one node has its answer. That is `informative` if it says something about the node: a
+    /// timeout that was cut short does not.
+    #[inline]
+    pub(crate) fn answered(
+        &self,
+        (node, verb, token): (usize, Verb, &Token),
+        [start, now]: [Moment; 2],
+        answer: &NodeOutcome,
+        informative: bool,
+    ) {
+        let (took, outcome) = (now.since(start), answer.label());
+        let error = if let NodeOutcome::Failed(error) = answer { Some(error) } else { None };
+        #[cfg(feature = "metrics")]
+        self.metrics.answered(node, verb, outcome, took);
+        #[cfg(feature = "tracing")]
+        self.events.answered(node, verb, outcome, took, error, token);
+        if informative {
+            self.seen(node, now, error);
+        }
     }
 
     /// The node has no vote, as `other` leads to the same server; reported once.
@@ -155,9 +165,9 @@ impl Telemetry {
     }
 
     /// The node grants, on a server with these risks to locks; each is reported once.
-    pub(crate) fn runs_on(&self, node: usize, risks: impl Iterator<Item = ServerRisk>) {
+    pub(crate) fn runs_on<R: Iterator<Item = ServerRisk>>(&self, node: usize, risks: impl FnOnce() -> R) {
         #[cfg(feature = "tracing")]
-        risks.for_each(|risk| self.events.risk(node, &risk));
+        risks().for_each(|risk| self.events.risk(node, &risk));
     }
 
     /// Whether the node, which grants, may vote; a change is reported.
@@ -201,36 +211,6 @@ impl fmt::Debug for Telemetry {
     }
 }
 
-/// One request to one node.
-#[derive(Clone, Copy)]
-pub(crate) struct Request<'a> {
-    telemetry: &'a Telemetry,
-    clock: &'a dyn Runtime,
-    node: usize,
-    verb: Verb,
-    token: &'a Token,
-    start: Moment,
-}
-
-impl Request<'_> {
-    /// `informative`: whether the answer says something about the node. A timeout that was cut short does
-    /// not.
-    pub(crate) fn answered(self, answer: &NodeOutcome, informative: bool) {
-        let Self { telemetry, clock, node, verb, token, start } = self;
-        let now = Moment::now(clock);
-        let took = now.since(start);
-        let outcome = answer.label();
-        let error = if let NodeOutcome::Failed(error) = answer { Some(error) } else { None };
-        #[cfg(feature = "metrics")]
-        telemetry.metrics.answered(node, verb, outcome, took);
-        #[cfg(feature = "tracing")]
-        telemetry.events.answered(node, verb, outcome, took, error, token);
-        if informative {
-            telemetry.seen(node, now, error);
-        }
-    }
-}
-
 /// What is remembered of a lock that is held.
 #[derive(Debug)]
 pub(crate) struct LockTelemetry {
@@ -268,18 +248,17 @@ impl LockTelemetry {
     pub(crate) fn ended(
         &self,
         manager: &Telemetry,
-        clock: &dyn Runtime,
+        now: Instant,
         resources: &Resources,
         token: &Token,
         valid_until: Instant,
     ) {
-        let now = Moment::now(clock);
         in_a_destructor(|| {
-            if now.is_past(valid_until) {
+            if now >= valid_until {
                 self.lost(manager, resources, token, Loss::Expired);
             }
             #[cfg(feature = "metrics")]
-            manager.metrics.held(now.since(self.start));
+            manager.metrics.held(Moment(Some(now)).since(self.start));
             #[cfg(feature = "metrics")]
             self.hold.end();
         });

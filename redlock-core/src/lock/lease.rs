@@ -123,7 +123,7 @@ impl Drop for Share {
         if self.shares.fetch_sub(1, Ordering::AcqRel) == 1 && self.is_dropped.load(Ordering::Relaxed) {
             let answered = self.nodes.release_all(&self.claim).until_most_replied();
             let released = self.take_ticket().pass_on_behind(answered);
-            self.nodes.run_in_background(async { released.await.until_all_replied().await });
+            self.nodes.run_in_background(async { released.await.until(|_| false).await });
             annotation::remove_later(&self.nodes, &self.claim);
         }
     }
@@ -198,8 +198,8 @@ impl LeaseState {
         self.state().valid_until
     }
 
-    /// Ends the lease in this process: it is released, lost, or handed over.
-    pub(crate) fn end(&self) {
+    /// Ends the lease in this process: it is released, lost, or handed over. Returns whether it was still valid.
+    pub(crate) fn end(&self) -> bool {
         let disputed = self.claim.ledger.close();
         let before = {
             let mut state = self.state();
@@ -208,15 +208,15 @@ impl LeaseState {
             before
         };
         self.over.set();
-        if !before.over {
-            let Claim { resources, token, .. } = &*self.claim;
-            if !self.claim.shared {
-                let now = self.nodes.now();
-                self.ticket().rivals(|rivals| rivals.released(disputed, self.since, now));
-            }
-            let (manager, clock) = (self.nodes.telemetry(), &**self.nodes.runtime());
-            self.telemetry.ended(manager, clock, resources, token, before.valid_until);
+        if before.over {
+            return false;
         }
+        let (Claim { resources, token, shared, .. }, now) = (&*self.claim, self.nodes.now());
+        if !shared {
+            self.ticket().rivals(|rivals| rivals.released(disputed, self.since, now));
+        }
+        self.telemetry.ended(self.nodes.telemetry(), now, resources, token, before.valid_until);
+        now < before.valid_until
     }
 
     /// Ends the lease, and lets the last [`Share`] release the lock.

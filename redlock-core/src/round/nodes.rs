@@ -21,7 +21,8 @@ use crate::{
     round::{
         claim::Claim,
         fan_out::FanOut,
-        node::{Action, Node, Request},
+        node::Node,
+        request::{Action, Request},
     },
     rules::{
         admission::Admission,
@@ -160,7 +161,7 @@ impl Nodes {
 
     /// A node without counters makes no fencing tokens.
     pub(crate) fn check_fencing(&self) -> Result<(), InvalidRequest> {
-        match self.nodes.iter().find(|node| !node.can_fence()) {
+        match self.nodes.iter().find(|node| !node.backend.can_fence()) {
             Some(node) => Err(InvalidRequest::FencingUnsupported { node: node.label() }),
             None => Ok(()),
         }
@@ -168,7 +169,7 @@ impl Nodes {
 
     /// A node that knows no readers would keep them from each other.
     pub(crate) fn check_sharing(&self) -> Result<(), InvalidRequest> {
-        match self.nodes.iter().find(|node| !node.can_share()) {
+        match self.nodes.iter().find(|node| !node.backend.can_share()) {
             Some(node) => Err(InvalidRequest::SharingUnsupported { node: node.label() }),
             None => Ok(()),
         }
@@ -176,7 +177,7 @@ impl Nodes {
 
     /// A node that cannot store notes has no place for one.
     pub(crate) fn check_notes(&self) -> Result<(), InvalidRequest> {
-        match self.nodes.iter().find(|node| !node.can_annotate()) {
+        match self.nodes.iter().find(|node| !node.backend.can_annotate()) {
             Some(node) => Err(InvalidRequest::NotesUnsupported { node: node.label() }),
             None => Ok(()),
         }

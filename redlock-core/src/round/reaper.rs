@@ -9,6 +9,7 @@ use crate::{
         claim::Claim,
         cleanup::{PendingRelease, Queue},
         node::Node,
+        request::release_again,
     },
 };
 
@@ -45,7 +46,7 @@ impl Reaper {
             }
             let timeout = settings.timeout(pending.claim.ledger.ttl());
             with_queue(node, |queue| queue.go(self.shift, now + timeout));
-            match node.release_again(&pending.claim).await {
+            match release_again(node, &pending.claim).await {
                 NodeOutcome::Failed(error) => {
                     pause = match error.kind() {
                         // A person has to fix it, which takes time.

@@ -82,7 +82,7 @@ impl Takeover {
         let nodes = &round.nodes;
         let refused = round.votes.refused();
         let old_ones: Vec<usize> = (0..nodes.len()).filter(|node| old.ledger.may_be_written(*node)).collect();
-        nodes.release_from(old, old_ones).start(&mut Vec::new()).await;
-        nodes.put_back(refused, &round.claim, *fence, *ttl, *timeout).start(&mut Vec::new()).await;
+        nodes.release_from(old, old_ones).start().await;
+        nodes.put_back(refused, &round.claim, *fence, *ttl, *timeout).start().await;
     }
 }

@@ -1,6 +1,13 @@
 //! The votes of one round: this collects the replies, and [`Tally`] decides.
 
-use std::{mem, num::NonZeroU64, sync::Arc, time::Instant};
+use std::{
+    future::poll_fn,
+    mem,
+    num::NonZeroU64,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Instant,
+};
 
 use crate::{
     backend::{BackendError, BackendErrorKind},
@@ -70,20 +77,21 @@ impl Votes {
         &mut self,
         fan_out: &mut FanOut,
         deadline: Option<Instant>,
-        enough: impl Fn(&Tally) -> bool,
+        enough: impl Fn(&Tally) -> bool + Send + Sync,
     ) -> Decision {
-        loop {
-            match self.tally.decision() {
-                Decision::Won => return Decision::Won,
-                Decision::Lost if enough(&self.tally) => return Decision::Lost,
-                Decision::Lost | Decision::Open => {}
-            }
-            let more = self.receive(fan_out, deadline).await;
-            let won = self.tally.decision() == Decision::Won;
-            if !won && (!more || self.should_give_up()) {
-                return Decision::Lost;
-            }
-        }
+        let is_over = |tally: &Tally| match tally.decision() {
+            Decision::Open => false,
+            decision => decision == Decision::Won || enough(tally),
+        };
+        poll_fn(|cx| {
+            let goes_on = !is_over(&self.tally)
+                && ready!(self.receive(fan_out, deadline, cx))
+                && !is_over(&self.tally)
+                && !self.should_give_up();
+            if goes_on { Poll::Pending } else { Poll::Ready(()) }
+        })
+        .await;
+        if self.tally.decision() == Decision::Won { Decision::Won } else { Decision::Lost }
     }
 
     /// Waits until it is decided whether the nodes have raised their counters to `to`, in place of the replies so
@@ -99,7 +107,7 @@ impl Votes {
         let mut raise = RaiseTally::new(to, self.nodes.len(), self.nodes.fence_quorum());
         loop {
             let counted = self.replies.len();
-            let more = self.receive(fan_out, Some(deadline)).await;
+            let more = poll_fn(|cx| self.receive(fan_out, Some(deadline), cx)).await;
             self.replies[counted..].iter().for_each(|reply| raise.count(reply.fence));
             match raise.decision() {
                 Raised::Open if more => {}
@@ -114,11 +122,19 @@ impl Votes {
         self.replies.iter().filter_map(|reply| reply.fence).collect()
     }
 
-    /// Waits for more replies, and counts their votes. Returns `false` when no other can count: none are left,
-    /// or the deadline has passed.
-    async fn receive(&mut self, fan_out: &mut FanOut, deadline: Option<Instant>) -> bool {
+    /// Counts the votes of the replies that have come, if any. Returns whether another one can count: not when
+    /// none are left, or the deadline has passed. The next one wakes the task.
+    fn receive(
+        &mut self,
+        fan_out: &mut FanOut,
+        deadline: Option<Instant>,
+        cx: &mut Context<'_>,
+    ) -> Poll<bool> {
         let counted = self.replies.len();
-        let none_left = !fan_out.next(&mut self.replies).await;
+        let none_left = fan_out.poll(cx, &mut self.replies).is_ready();
+        if self.replies.len() == counted && !none_left {
+            return Poll::Pending;
+        }
         self.read = deadline.map(|_| self.nodes.now());
         let late = self.read.zip(deadline).is_some_and(|(now, deadline)| now >= deadline);
         for reply in counted..self.replies.len() {
@@ -133,7 +149,7 @@ impl Votes {
                 self.tally.count(vote);
             }
         }
-        !(late || none_left)
+        Poll::Ready(!(late || none_left))
     }
 
     pub(crate) fn tally(&self) -> &Tally {
@@ -186,14 +202,14 @@ impl Votes {
     /// The vote of a node that grants. Where it has none, its keys are removed as if it had.
     fn vote_of_a_grant(&self, reply: usize) -> NodeOutcome {
         let node = self.nodes.get(self.replies[reply].node);
-        let server = node.server();
+        let server = node.backend.server();
         if self.admits {
             let admission = self.nodes.admission();
             if let Some(server) = &server {
-                self.nodes.telemetry().runs_on(node.position, admission.risks(server));
+                self.nodes.telemetry().runs_on(node.position, || admission.risks(server));
             }
             if admission.is_needed() {
-                let admitted = admission.check(|| node.uptime(), server.as_deref());
+                let admitted = admission.check(|| node.backend.uptime(), server.as_deref());
                 let failed = admitted.as_ref().err();
                 self.nodes.telemetry().admitted(&**self.nodes.runtime(), node.position, failed);
                 if let Err(error) = admitted {
@@ -209,8 +225,9 @@ impl Votes {
     fn one_vote_for_each_server(&self, reply: usize, id: Option<&Arc<str>>) -> NodeOutcome {
         let Some(id) = id else { return NodeOutcome::Granted };
         let has_voted = |other: &&NodeReply| {
+            let server = || self.nodes.get(other.node).backend.server();
             matches!(other.outcome, NodeOutcome::Granted)
-                && self.nodes.get(other.node).server().is_some_and(|server| server.id.as_ref() == Some(id))
+                && server().is_some_and(|it| it.id.as_ref() == Some(id))
         };
         match self.replies[..reply].iter().find(has_voted) {
             Some(other) => {

@@ -51,11 +51,11 @@ impl<'a> Call<'a> {
 
     /// Runs the work of the call in its span; `done` returns the outcome of a success. The work is made where
     /// it runs: each future that it moves through would have room for it.
-    pub(crate) async fn watch<T, F>(
+    pub(crate) fn watch<T, F>(
         self,
         work: impl FnOnce() -> F,
         done: impl FnOnce(&T) -> Outcome<'_>,
-    ) -> Result<T, Error>
+    ) -> impl Future<Output = Result<T, Error>>
     where
         F: Future<Output = Result<T, Error>>,
     {
@@ -71,7 +71,7 @@ impl<'a> Call<'a> {
         };
         #[cfg(feature = "tracing")]
         let work = events::inside(span, work);
-        work.await
+        work
     }
 
     fn end(&mut self, outcome: Outcome<'_>) {

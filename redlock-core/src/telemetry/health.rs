@@ -14,6 +14,7 @@ pub(super) struct Watched(Mutex<Condition>);
 
 impl Watched {
     /// What to report after an answer. The caller does so without the lock, since it calls foreign code.
+    #[inline]
     pub(super) fn seen(&self, now: Moment, failure: Option<BackendErrorKind>) -> Seen {
         let Some(now) = now.0 else { return Seen { turned: false, transition: None } };
         let mut condition = self.condition();
