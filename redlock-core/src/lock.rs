@@ -17,7 +17,7 @@ use crate::{
     },
     queue::Ticket,
     resources::Resources,
-    round::{self, WonRound, annotation, nodes::Nodes},
+    round::{WonRound, annotation, held, nodes::Nodes},
     rules::validity::Ttl,
     runtime::rarely,
     telemetry::{Call, Kind, Loss, Outcome},
@@ -373,7 +373,7 @@ async fn release(state: &LeaseState, min: Option<Instant>) -> Result<UnlockOutco
         }
         let has_lapsed = !state.end();
         // The removal is sent right behind the release, which does not wait for it.
-        let released = state.take_ticket().pass_on_behind(round::release(nodes, claim));
+        let released = state.take_ticket().pass_on_behind(held::release(nodes, claim));
         let released = match claim.note {
             Some(_) => rarely(join(released, annotation::remove(nodes, claim))).await.0,
             None => released.await,

@@ -18,8 +18,7 @@ use crate::{
     lock::latch::Latch,
     queue::Ticket,
     resources::Resources,
-    round,
-    round::{annotation, claim::Claim, nodes::Nodes},
+    round::{annotation, claim::Claim, held, nodes::Nodes},
     rules::validity::Ttl,
     telemetry::{Call, Kind, LockTelemetry, Loss, Outcome},
 };
@@ -298,7 +297,7 @@ impl LeaseState {
         let left = deadline.saturating_duration_since(start);
         let ttl = ttl.max(self.nodes.drift().ttl_for(left, self.claim.ledger.ttl()));
         let extended = if self.remaining().is_some() {
-            round::extend(&self.nodes, &self.claim, self.fence, ttl, start, deadline, timeout).await
+            held::extend(&self.nodes, &self.claim, self.fence, ttl, start, deadline, timeout).await
         } else {
             Err(LostRound::lapsed())
         };

@@ -8,7 +8,6 @@ use crate::{
     manager::Manager,
     round::{AcquireRound, Bounds, Rollback, WonRound, nodes::Nodes},
     runtime::rarely,
-    telemetry::Verb,
     terms::Terms,
     waiting::Waiting,
 };
@@ -44,8 +43,8 @@ async fn attempt(
     let mut round = AcquireRound::new(nodes, terms.claim(nodes), terms.fenced, bounds);
     // 3. and 4. A majority has to grant it while it is valid, and to agree on a fencing token if one is wanted.
     if round.has_majority_before(valid_until).await {
-        return Ok(round.accept(Verb::Acquire, start, valid_until));
+        return Ok(round.accept(start, valid_until));
     }
     // 5. Without a majority, the keys are removed everywhere, also where no reply has come yet.
-    Err(round.roll_back(Verb::Acquire))
+    Err(round.roll_back())
 }

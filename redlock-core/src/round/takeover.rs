@@ -9,8 +9,11 @@ use std::{
 use crate::{
     backend::note::Note,
     error::Error,
-    round::{AcquireRound, Bounds, Fence, WonRound, claim::Claim, nodes::Nodes, votes::is_conclusive},
-    rules::{quorum::Decision, validity::Ttl},
+    round::{
+        AcquireRound, Bounds, WonRound, claim::Claim, fencing::Fence, held::is_conclusive, nodes::Nodes,
+        votes::Votes,
+    },
+    rules::validity::Ttl,
     telemetry::Verb,
 };
 
@@ -41,11 +44,17 @@ impl Takeover {
         let claim = nodes.claim(old.resources.clone(), old.ledger.ttl().max(ttl), note, old.shared);
         let timeout = nodes.timeout(ttl);
         let fan_out = nodes.replace_all(&claim, &old, ttl, timeout);
-        let known = fence.map_or(Fence::None, Fence::Won);
-        let bounds = Bounds { timeout, give_up: None, last_from: None };
-        let mut round = AcquireRound::with(nodes, claim, fan_out, known, bounds);
-        // Those that have the old token.
-        round.votes.admit_all();
+        let round = AcquireRound {
+            nodes: nodes.clone(),
+            claim,
+            fan_out,
+            // Every node may vote: one that has the old token has not forgotten the lock.
+            votes: Votes::new(nodes),
+            verb: Verb::Replace,
+            fence: fence.map_or(Fence::None, Fence::Won),
+            bounds: Bounds { timeout, give_up: None, last_from: None },
+            settled: false,
+        };
         Self { old, round, ttl, timeout, fence }
     }
 
@@ -57,15 +66,15 @@ impl Takeover {
     pub(crate) async fn decide(mut self, start: Instant) -> Result<WonRound, Error> {
         let valid_until = start + self.round.nodes.drift().validity(self.ttl);
         let Self { round, .. } = &mut self;
-        let decision = round.votes.collect(&mut round.fan_out, Some(valid_until), is_conclusive).await;
-        if decision == Decision::Won && round.keep() {
+        let is_won = round.votes.collect(&mut round.fan_out, Some(valid_until), is_conclusive).await;
+        if is_won && round.keep() {
             self.clear_up().await;
-            return Ok(self.round.accept(Verb::Replace, start, valid_until));
+            return Ok(self.round.accept(start, valid_until));
         }
         let (nodes, old) = (self.round.nodes.clone(), self.old);
-        let (rollback, mut lost) = self.round.roll_back(Verb::Replace);
+        let (rollback, mut lost) = self.round.roll_back();
         // One that was won, and not held, was abandoned.
-        lost.no_quorum_holds |= decision == Decision::Won;
+        lost.no_quorum_holds |= is_won;
         if lost.no_quorum_holds {
             // No quorum has them, so the rest would only block all clients.
             drop(nodes.release_all(&old));

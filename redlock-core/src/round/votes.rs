@@ -3,7 +3,6 @@
 use std::{
     future::poll_fn,
     mem,
-    num::NonZeroU64,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Instant,
@@ -16,10 +15,7 @@ use crate::{
         reply::{NodeOutcome, NodeReply},
     },
     round::{fan_out::FanOut, node::Node, nodes::Nodes},
-    rules::{
-        fence::{RaiseTally, Raised},
-        quorum::{Decision, LossReason, Tally, quorum},
-    },
+    rules::quorum::{Decision, Tally, quorum},
 };
 
 /// The votes of a round, and their replies.
@@ -51,34 +47,25 @@ impl Votes {
     }
 
     /// The votes of a round that acquires: a node may have forgotten that somebody else has the lock.
-    pub(crate) fn of_acquire(nodes: &Arc<Nodes>) -> Self {
-        Self { admits: true, ..Self::new(nodes) }
-    }
-
-    /// As [`Votes::of_acquire`], and it needs a fencing token.
-    pub(crate) fn of_fenced_acquire(nodes: &Arc<Nodes>) -> Self {
-        let tally = Tally::with_quorum(nodes.len(), nodes.fence_quorum());
-        Self { tally, ..Self::of_acquire(nodes) }
-    }
-
-    /// Lets every node vote, since a grant shows that it has not forgotten the lock.
-    pub(crate) fn admit_all(&mut self) {
-        self.admits = false;
+    /// One that is `fenced` may need more of them.
+    pub(crate) fn of_acquire(nodes: &Arc<Nodes>, fenced: bool) -> Self {
+        let needed = if fenced { nodes.fence_quorum() } else { quorum(nodes.len()) };
+        Self { tally: Tally::with_quorum(nodes.len(), needed), admits: true, ..Self::new(nodes) }
     }
 
     pub(crate) fn yield_early(&mut self, yes: bool) {
         self.yields_early = yes;
     }
 
-    /// Waits until the round is decided, if it is not yet, and for a lost one until its replies are `enough`. A
-    /// grant that arrives at the deadline or later does not count, and ends the round: the clock is read again
-    /// for every reply, and never before it.
+    /// Returns whether the round is won. For one that is lost, it waits until the replies are `enough`. A grant
+    /// that arrives at the deadline or later does not count, and ends the round: the clock is read again for
+    /// every reply, and never before it.
     pub(crate) async fn collect(
         &mut self,
         fan_out: &mut FanOut,
         deadline: Option<Instant>,
         enough: impl Fn(&Tally) -> bool + Send + Sync,
-    ) -> Decision {
+    ) -> bool {
         let is_over = |tally: &Tally| match tally.decision() {
             Decision::Open => false,
             decision => decision == Decision::Won || enough(tally),
@@ -91,40 +78,12 @@ impl Votes {
             if goes_on { Poll::Pending } else { Poll::Ready(()) }
         })
         .await;
-        if self.tally.decision() == Decision::Won { Decision::Won } else { Decision::Lost }
-    }
-
-    /// Waits until it is decided whether the nodes have raised their counters to `to`, in place of the replies so
-    /// far. A reply counts here if it would count there.
-    pub(crate) async fn collect_raise(
-        &mut self,
-        fan_out: &mut FanOut,
-        deadline: Instant,
-        to: NonZeroU64,
-    ) -> Raised {
-        self.replies.clear();
-        self.tally = self.tally.again();
-        let mut raise = RaiseTally::new(to, self.nodes.len(), self.nodes.fence_quorum());
-        loop {
-            let counted = self.replies.len();
-            let more = poll_fn(|cx| self.receive(fan_out, Some(deadline), cx)).await;
-            self.replies[counted..].iter().for_each(|reply| raise.count(reply.fence));
-            match raise.decision() {
-                Raised::Open if more => {}
-                Raised::Open => return Raised::Failed,
-                decided => return decided,
-            }
-        }
-    }
-
-    /// The counters of the nodes that granted, and have a vote.
-    pub(crate) fn counters(&self) -> Vec<NonZeroU64> {
-        self.replies.iter().filter_map(|reply| reply.fence).collect()
+        self.tally.decision() == Decision::Won
     }
 
     /// Counts the votes of the replies that have come, if any. Returns whether another one can count: not when
     /// none are left, or the deadline has passed. The next one wakes the task.
-    fn receive(
+    pub(super) fn receive(
         &mut self,
         fan_out: &mut FanOut,
         deadline: Option<Instant>,
@@ -150,6 +109,16 @@ impl Votes {
             }
         }
         Poll::Ready(!(late || none_left))
+    }
+
+    /// Forgets the replies, for another request of the same round.
+    pub(super) fn begin_anew(&mut self) {
+        self.replies.clear();
+        self.tally = self.tally.again();
+    }
+
+    pub(super) fn replies(&self) -> &[NodeReply] {
+        &self.replies
     }
 
     pub(crate) fn tally(&self) -> &Tally {
@@ -244,10 +213,4 @@ fn same_server(other: &NodeReply) -> BackendError {
     let other = other.name.as_deref().map_or_else(|| format!("node {}", other.node), ToOwned::to_owned);
     let message = format!("the same server as {other}, which has voted: each node needs a server of its own");
     BackendError::new(BackendErrorKind::Rejected, message)
-}
-
-/// Whether a lost round is conclusive for a holder, who has to know whether the lock is lost. The last reply
-/// may be the first to show it.
-pub(crate) fn is_conclusive(tally: &Tally) -> bool {
-    tally.no_quorum_holds() || tally.loss_reason() == LossReason::Rejected
 }

@@ -126,7 +126,7 @@ async fn requests_made_while_the_network_was_cut_never_take_effect() {
 }
 
 /// How many probes the kernel has sent without an answer over each open connection to a server. The kernel
-/// selects them, as a busy machine needs seconds for the ten thousand sockets that other tests leave.
+/// selects them, as other tests leave ten thousand sockets, which a busy machine is slow to list.
 fn unanswered(server: &Server) -> Vec<u32> {
     let listed =
         Command::new("ss").args(["-Htno", "state", "established", "dst", &server.address()]).output();
