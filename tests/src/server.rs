@@ -260,6 +260,9 @@ impl Server {
     }
 
     /// The connections of others, as `CLIENT LIST` shows them: without those that have asked for the list.
+    ///
+    /// One that a test has closed may still be there: a process that another test is starting has a copy of
+    /// each socket until it runs its program. So a test waits for a number with [`eventually`].
     pub fn clients(&self) -> Vec<String> {
         let clients: String = self.command(&["CLIENT", "LIST"]);
         // The first is how Redis 6.2 calls it.

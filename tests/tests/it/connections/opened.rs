@@ -211,7 +211,7 @@ async fn a_dropped_node_closes_its_connection(#[values(RedisRs, Fred)] adapter: 
     let server = Server::start();
     let node = open(adapter, server.address());
     assert_eq!(acquire(&*node, "a", SOON).await.unwrap(), AcquireReply::Granted);
-    assert_eq!(server.clients().len(), 1, "{:?}", server.clients());
+    assert!(eventually(SOON, || server.clients().len() == 1).await, "{:?}", server.clients());
     let kept = node.clone();
     drop(node);
     assert_eq!(acquire(&*kept, "a", SOON).await.unwrap(), AcquireReply::Granted);

@@ -26,7 +26,7 @@ use redlock_redis_rs::{
 };
 use redlock_tests::{
     cluster::Cluster,
-    server::{Monitor, Server},
+    server::{Monitor, Server, eventually},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,9 +108,10 @@ async fn fred_over_a_client_keeps_the_contract() {
     let client =
         Builder::from_config(config).set_policy(ReconnectPolicy::new_constant(0, 20)).build().unwrap();
     client.init().await.unwrap();
-    let open = || FredBackend::over(client.clone());
-    keeps_the_contract(&node, &open(), &open()).await;
-    assert_eq!(node.server().clients().len(), 1, "it has no connection of its own");
+    let (backend, second) = (FredBackend::over(client.clone()), FredBackend::over(client));
+    keeps_the_contract(&node, &backend, &second).await;
+    let clients = || node.server().clients();
+    assert!(eventually(SLACK, || clients().len() == 1).await, "a connection of its own: {:?}", clients());
 }
 
 fn opened(node: &RealNode) -> RedisBackend {
