@@ -67,11 +67,12 @@ jobs:
       - run: sudo -E env "PATH=$PATH" tests/matrix --image "$IMAGE"
         env: { IMAGE: "${{ matrix.image }}" }
   # The versions that no image has to be fetched for.
-  wheels:
+  packages:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install stable --profile minimal
       - run: sudo apt-get update -qq && sudo RUNLEVEL=1 apt-get install -qq -y --no-install-recommends redis-server
       # A network is cut by root alone.
