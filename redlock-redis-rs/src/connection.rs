@@ -75,7 +75,7 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
 }
 
 impl<C> Connection<C> {
-    /// Reads a reply that is neither nil nor a number, as those to a lock and an unlock are.
+    /// Reads any reply. It is cold, as `send` itself reads those to a lock and an unlock: nil and numbers.
     #[cold]
     fn read(&self, reply: RedisResult<Value>) -> Result<server::Value, BackendError> {
         let error = match reply.and_then(Value::extract_error) {
