@@ -73,6 +73,13 @@ pub use self::requests::{Acquire, AcquireFenced, Annotate, Extend, HoldBack, Rai
 ///
 /// A request that panics counts as [`BackendErrorKind::Indeterminate`], and is not polled again.
 ///
+/// # Wrapping another backend
+///
+/// A wrapper must forward every method, not only the three required ones. The default methods compile without
+/// a warning, but they turn off the check that each server votes only once, the restart guard and all
+/// optional features. Put `#[deny(clippy::missing_trait_methods)]` on the implementation to catch a missing
+/// method. `examples/wrapper.rs` in the repository is a complete wrapper.
+///
 /// # Queues and pools
 ///
 /// The first poll of a request puts its command into the one queue of its node:
@@ -140,8 +147,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend has no fencing tokens"))
     }
 
-    /// Whether the node serves requests for readers: those with `shared` set, and [`hold_back`](Self::hold_back).
-    /// Without this ability, it is never asked. The default is `false`.
+    /// Whether the node serves requests for readers: those with `shared` set, and
+    /// [`hold_back`](Self::hold_back). Without this ability, it is never asked. The default is `false`.
     fn can_share(&self) -> bool {
         false
     }
@@ -177,8 +184,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns what is stored at each resource's key, in their order, and changes nothing; with
-    /// [`notes`](Inspect::notes), also the note of its holder. The reply is old when it arrives, so nothing may
-    /// rest on it: a lock manager decides by it whether to try again, after a refusal without a majority.
+    /// [`notes`](Inspect::notes), also the note of its holder. The reply is old when it arrives, so nothing
+    /// may rest on it: a lock manager decides by it whether to try again, after a refusal without a majority.
     ///
     /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
@@ -209,9 +216,9 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         BackendError::timed_out(timeout)
     }
 
-    /// Whether there has been a connection to the node. While too few nodes have had one, calls that lock give
-    /// them four times the usual time, as the first request of a process also connects and logs in. The default
-    /// is `true`.
+    /// Whether there has been a connection to the node. While too few nodes have had one, calls that lock
+    /// give them four times the usual time, as the first request of a process also connects and logs in. The
+    /// default is `true`.
     fn has_connected(&self) -> bool {
         true
     }
@@ -223,7 +230,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     }
 
     /// What the server of the last reply reveals about itself. With its [`id`](ServerInfo::id), one server
-    /// behind two nodes has one vote in a round. Otherwise a majority of nodes could be a minority of servers.
+    /// behind two nodes has one vote in a round. Otherwise a majority of nodes could be a minority of
+    /// servers.
     ///
     /// The lock manager reads it right after a reply that grants, so it has to be known by then. A backend
     /// that wraps another one forwards it. The default is `None`, for a backend that does not know it, or a
@@ -329,6 +337,15 @@ macro_rules! pass_on_requests {
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide what the backend can do")]
 impl<B: LockBackend + ?Sized> LockBackend for Arc<B> {
+    pass_on_requests! { |this| (**this) }
+
+    fn name(&self) -> Option<&str> {
+        (**self).name()
+    }
+}
+
+#[deny(clippy::missing_trait_methods, reason = "a default would hide what the backend can do")]
+impl<B: LockBackend + ?Sized> LockBackend for Box<B> {
     pass_on_requests! { |this| (**this) }
 
     fn name(&self) -> Option<&str> {

@@ -73,8 +73,8 @@ pub enum InvalidRequest {
         /// The first node without, by its name or its position.
         node: String,
     },
-    /// A [shared](crate::LockRequest::shared) lock has no fencing token, and is on all of its names: with other
-    /// readers beside it, neither a token nor the number of permits would mean anything.
+    /// A [shared](crate::LockRequest::shared) lock has no fencing token, and is on all of its names: with
+    /// other readers beside it, neither a token nor the number of permits would mean anything.
     #[error("a shared lock cannot be {option}")]
     NotShareable {
         /// What the request asks for as well.
@@ -88,6 +88,9 @@ pub enum InvalidRequest {
         /// 2^53 - 1.
         max: u64,
     },
+    /// [`max_attempts`](crate::LockRequest::max_attempts) is 0, so no call could acquire a lock.
+    #[error("max_attempts must be at least 1")]
+    ZeroMaxAttempts,
 }
 
 debug_as_display!(InvalidRequest, ConfigError);
@@ -171,4 +174,7 @@ pub enum ConfigError {
         /// Its message.
         reason: String,
     },
+    /// [`max_attempts`](crate::RedlockBuilder::max_attempts) is 0, so no call could acquire a lock.
+    #[error("max_attempts must be at least 1")]
+    ZeroMaxAttempts,
 }

@@ -47,6 +47,9 @@ impl Options {
 
     /// What cannot be had together, or from these nodes.
     fn check(&self, nodes: &Nodes) -> Result<(), InvalidRequest> {
+        if self.retry.max_attempts == Some(0) {
+            return Err(InvalidRequest::ZeroMaxAttempts);
+        }
         if self.permits > MAX_PERMITS {
             return Err(InvalidRequest::TooManyPermits { permits: self.permits, max: MAX_PERMITS });
         }
@@ -103,9 +106,11 @@ impl Terms {
         })
     }
 
-    /// The same for a single attempt on one of the names, which may take this long.
-    pub(crate) fn once(&self, name: &Resources, acquire_timeout: Option<Duration>) -> Self {
-        let retry = RetryPolicy { count: Some(0), acquire_timeout, ..self.retry.clone() };
+    /// Returns the terms for trying one of the names without a retry delay, in a call that has already made
+    /// `made` attempts and has `acquire_timeout` left.
+    pub(crate) fn once(&self, name: &Resources, made: u32, acquire_timeout: Option<Duration>) -> Self {
+        let max_attempts = self.retry.max_attempts.map(|max| max.saturating_sub(made));
+        let retry = RetryPolicy { count: Some(0), max_attempts, acquire_timeout, ..self.retry.clone() };
         Self { resources: name.clone(), retry, ..self.clone() }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! | you | read |
 //! |---|---|
-//! | connect to servers | [`open`], and [`FredBackend`] for all else |
+//! | connect to servers | [`open`], [`builder`], and [`FredBackend`] for all else |
 //! | lock something | [`Redlock::builder`], [`Redlock::lock`], [`Redlock::using`], [`Lock`], [`KeepAlive`] |
 //! | handle errors | [`Error`] |
 //! | refuse late writes | [`RedlockBuilder::fenced`], [`Lock::fence`], [`FencedRegister`] for tests |
@@ -25,7 +25,7 @@ mod watch;
 pub use fred;
 #[cfg(feature = "conformance")]
 pub use redlock_core::conformance;
-// Authors of a backend find them in the module `node` of the core.
+// These are documented in the module `node`. Released programs also import them from the crate root.
 #[doc(hidden)]
 pub use redlock_core::{
     Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Holder, HolderPrefix,
@@ -36,7 +36,11 @@ pub use redlock_core::{
     BackendError, BackendErrorKind, BoxFuture, ConfigError, Error, FencedRegister, InvalidRequest,
     InvalidToken, KeepAlive, Lease, Lock, LockBackend, LockParts, LockRequest, MAX_TTL, MemoryBackend,
     NoRuntime, NodeOutcome, NodeReply, PerRuntime, Redlock, RedlockBuilder, Resources, RoundReport, Runtime,
-    Semaphore, StaleFence, Token, TokioRuntime, UnlockOutcome, Using, UsingFuture, async_trait, node_url,
+    Semaphore, StaleFence, Token, TokioRuntime, UnlockOutcome, Using, UsingFuture, async_trait, node,
+    node_url,
 };
 
-pub use self::{backend::FredBackend, open::open};
+pub use self::{
+    backend::FredBackend,
+    open::{builder, open},
+};

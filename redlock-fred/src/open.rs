@@ -1,32 +1,60 @@
-//! The shortest way from URLs to a lock.
+//! Creates a lock manager, or its builder, from a list of server URLs.
 
-use redlock_core::{ConfigError, Redlock, TokioRuntime};
+use redlock_core::{ConfigError, Redlock, RedlockBuilder, TokioRuntime};
 
 use crate::FredBackend;
 
-/// A lock manager for the servers at these URLs, with all defaults, on the runtime of the caller.
+/// Creates a lock manager with the default options for the servers at `urls`.
+///
+/// This is shorthand for [`builder(urls)?.build()`](builder). It does not connect yet, so it succeeds even if
+/// a server is down. [`FredBackend::open`] describes the URL format.
+///
+/// # Examples
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let redlock = redlock_fred::open(["redis://a:6379", "redis://b:6379", "redis://c:6379"])?;
-/// // Or from one text:
+/// // Or from a comma-separated list:
 /// let redlock = redlock_fred::open(std::env::var("REDIS_URLS")?.split(','))?;
 /// # Ok(())
 /// # }
 /// ```
 ///
-/// It sends nothing yet, so that a server which is down is no error here. [`Redlock::builder`] has the
-/// options, and [`FredBackend::open`] says what a URL may be.
+/// # Errors
+///
+/// Returns [`ConfigError::Url`] for the first invalid URL, or any error of [`RedlockBuilder::build`].
+pub fn open<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Redlock, ConfigError> {
+    builder(urls)?.build()
+}
+
+/// Returns a builder for the servers at `urls`, so that you can set options before you create the lock
+/// manager.
+///
+/// The builder already has one node for each URL, and it uses the caller's async runtime.
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::time::Duration;
+///
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let redlock = redlock_fred::builder(["redis://a:6379", "redis://b:6379", "redis://c:6379"])?
+///     .drift_factor(0.01)
+///     .retry_count(10)
+///     .retry_delay(Duration::from_millis(200))
+///     .build()?;
+/// # Ok(())
+/// # }
+/// ```
 ///
 /// # Errors
 ///
-/// [`ConfigError::Url`] for the first URL that is invalid, and those of
-/// [`RedlockBuilder::build`](redlock_core::RedlockBuilder::build).
-pub fn open<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<Redlock, ConfigError> {
+/// Returns [`ConfigError::Url`] for the first invalid URL.
+pub fn builder<U: AsRef<str>>(urls: impl IntoIterator<Item = U>) -> Result<RedlockBuilder, ConfigError> {
     let nodes = urls.into_iter().enumerate().map(|(position, url)| {
         let invalid = |error| ConfigError::Url { number: position + 1, reason: format!("{error}") };
         FredBackend::open(url.as_ref()).map_err(invalid)
     });
     let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
-    Redlock::builder(TokioRuntime::current()).nodes(nodes).build()
+    Ok(Redlock::builder(TokioRuntime::current()).nodes(nodes))
 }

@@ -2,7 +2,7 @@
 //!
 //! | you | read |
 //! |---|---|
-//! | connect to servers | [`open`], and [`RedisBackend`] for all else |
+//! | connect to servers | [`open`], [`builder`], and [`RedisBackend`] for all else |
 //! | lock something | [`Redlock::builder`], [`Redlock::lock`], [`Redlock::using`], [`Lock`], [`KeepAlive`] |
 //! | handle errors | [`Error`] |
 //! | refuse late writes | [`RedlockBuilder::fenced`], [`Lock::fence`], [`FencedRegister`] for tests |
@@ -47,7 +47,7 @@ pub use ::redis;
 pub use redlock_core::SmolRuntime;
 #[cfg(feature = "conformance")]
 pub use redlock_core::conformance;
-// Authors of a backend find them in the module `node` of the core.
+// These are documented in the module `node`. Released programs also import them from the crate root.
 #[doc(hidden)]
 pub use redlock_core::{
     Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Holder, HolderPrefix,
@@ -58,10 +58,14 @@ pub use redlock_core::{
     BackendError, BackendErrorKind, BoxFuture, ConfigError, Error, FencedRegister, InvalidRequest,
     InvalidToken, KeepAlive, Lease, Lock, LockBackend, LockParts, LockRequest, MAX_TTL, MemoryBackend,
     NodeOutcome, NodeReply, PerRuntime, Redlock, RedlockBuilder, Resources, RoundReport, Runtime, Semaphore,
-    StaleFence, Token, UnlockOutcome, Using, UsingFuture, async_trait, node_url,
+    StaleFence, Token, UnlockOutcome, Using, UsingFuture, async_trait, node, node_url,
 };
 #[cfg(feature = "tokio")]
 pub use redlock_core::{NoRuntime, TokioRuntime};
 
 #[cfg(any(feature = "smol", feature = "tokio"))]
-pub use self::{backend::RedisBackend, connection::LazyConnection, open::open};
+pub use self::{
+    backend::RedisBackend,
+    connection::LazyConnection,
+    open::{builder, open},
+};

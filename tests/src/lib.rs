@@ -36,6 +36,11 @@ pub fn seed(text: &str) -> Result<u64, Box<dyn Error + Send + Sync>> {
 #[doc = include_str!("../../README.md")]
 pub struct Readme;
 
+/// The samples of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/guide.md")]
+pub struct Guide;
+
 /// The samples of the page about fencing tokens.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/fencing.md")]

@@ -16,7 +16,10 @@ use super::{
     sharing,
     verdict::{Clause, Outcome, Passed, Verdict, Violations},
 };
-use crate::{backend::LockBackend, runtime::Runtime};
+use crate::{
+    backend::{BackendErrorKind, LockBackend},
+    runtime::Runtime,
+};
 
 /// A backend to check, and how.
 pub struct Suite<'a> {
@@ -107,6 +110,9 @@ impl<'a> Suite<'a> {
     /// Dropping the future leaves keys behind, and the node as it is at that moment.
     pub async fn check(&self) -> Result<Passed, Violations> {
         let mut outcomes = vec![TOGETHER[0].1(self).await];
+        // A backend knows its server after the first grant, and may forget it when a later check restarts the
+        // node.
+        let missing_protections = missing_protections(self.backend);
         if outcomes[0].is_ok() {
             let others: Vec<_> = TOGETHER[1..].iter().map(|(_, check)| check(self)).collect();
             outcomes.extend(stream::iter(others).buffered(AT_ONCE).collect::<Vec<_>>().await);
@@ -114,7 +120,8 @@ impl<'a> Suite<'a> {
                 outcomes.push(check(self).await);
             }
         }
-        let (mut passed, mut violations) = (Passed::default(), Vec::new());
+        let mut passed = Passed { missing_protections, ..Passed::default() };
+        let mut violations = Vec::new();
         for ((name, _), outcome) in TOGETHER.iter().chain(ALONE).zip(outcomes) {
             match outcome {
                 Ok(Verdict::Passed) => passed.passed.push(name),
@@ -130,8 +137,8 @@ impl<'a> Suite<'a> {
         Err(Violations { backend: type_of(self.backend), violations })
     }
 
-    /// Runs one check, and removes the keys that it leaves. It repeats with longer times if the machine was too
-    /// slow for a check that watches the clock.
+    /// Runs one check, and removes the keys that it leaves. It repeats with longer times if the machine was
+    /// too slow for a check that watches the clock.
     pub(super) async fn try_out<'k>(
         &'k self,
         clause: Clause,
@@ -163,6 +170,29 @@ impl fmt::Debug for Suite<'_> {
             .field("run", &self.run)
             .finish_non_exhaustive()
     }
+}
+
+/// Describes each protection that the backend cannot provide. The backend must have granted a request before.
+fn missing_protections(backend: &dyn LockBackend) -> Vec<&'static str> {
+    let mut missing = Vec::new();
+    if backend.server().is_none_or(|server| server.id.is_none()) {
+        missing.push(
+            "One vote per server: `server()` returns no ID, so a server that is listed twice votes twice.",
+        );
+    }
+    if backend.uptime().is_err_and(|error| error.kind() == BackendErrorKind::Rejected) {
+        missing.push(
+            "The restart guard: `uptime()` is not supported, so `max_ttl` cannot exclude a server that has just \
+             restarted.",
+        );
+    }
+    if !backend.can_fence() {
+        missing.push(
+            "Fencing tokens: `can_fence()` returns false, so a data store cannot reject writes from an expired \
+             lock.",
+        );
+    }
+    missing
 }
 
 /// The type of a backend: the beginning of its `Debug`, whose fields may be long.

@@ -1,6 +1,6 @@
 //! The results of the checks.
 
-use std::{error::Error, fmt};
+use std::{collections::BTreeMap, error::Error, fmt};
 
 /// A clause of the contract of [`LockBackend`](crate::LockBackend).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -168,8 +168,8 @@ impl Violation {
         self.check
     }
 
-    /// The steps until then, with their replies. The holders are A, B, C and so on. A step that is not the last
-    /// is marked when its reply is the wrong one.
+    /// The steps until then, with their replies. The holders are A, B, C and so on. A step that is not the
+    /// last is marked when its reply is the wrong one.
     #[must_use]
     pub fn steps(&self) -> &[String] {
         &self.steps
@@ -238,11 +238,16 @@ impl fmt::Debug for Violations {
 
 impl Error for Violations {}
 
-/// The checks of a backend that keeps its contract.
+/// The report for a backend that keeps the contract.
+///
+/// A backend can keep the contract and still lack protections, because only three methods are required.
+/// Printing the report lists the missing protections first, and then the number of skipped checks for each
+/// reason.
 #[derive(Clone, Debug, Default)]
 pub struct Passed {
     pub(super) passed: Vec<&'static str>,
     pub(super) skipped: Vec<(&'static str, &'static str)>,
+    pub(super) missing_protections: Vec<&'static str>,
 }
 
 impl Passed {
@@ -261,9 +266,20 @@ impl Passed {
 
 impl fmt::Display for Passed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.missing_protections.is_empty() {
+            writeln!(f, "The backend lacks these protections:")?;
+            for protection in &self.missing_protections {
+                writeln!(f, "  * {protection}")?;
+            }
+            writeln!(f, "If the backend wraps another backend, forward every method of `LockBackend`.\n")?;
+        }
         write!(f, "{} checks passed, {} skipped", self.passed.len(), self.skipped.len())?;
-        for (check, reason) in &self.skipped {
-            write!(f, "\n  {check}: {reason}")?;
+        let mut skipped_by_reason = BTreeMap::<&str, usize>::new();
+        for (_, reason) in &self.skipped {
+            *skipped_by_reason.entry(reason).or_default() += 1;
+        }
+        for (reason, checks) in skipped_by_reason {
+            write!(f, "\n  {checks} skipped because {reason}")?;
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! Extending a lock in the background.
 
-use std::{fmt, num::NonZeroU64, sync::Arc};
+use std::{fmt, num::NonZeroU64, sync::Arc, time::Duration};
 
 use crate::{
     error::Error,
@@ -62,6 +62,14 @@ impl KeepAlive {
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.lock.is_valid()
+    }
+
+    /// Returns how long the lock would remain valid if no further extension succeeded.
+    ///
+    /// The value goes up after each extension, and is zero once the lock has been lost.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.lock.remaining()
     }
 
     /// Completes when the lock is lost, see [`Lease::lost`].

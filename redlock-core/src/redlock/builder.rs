@@ -84,12 +84,13 @@ impl RedlockBuilder {
     /// What comes before each name that this lock manager locks: with `key_prefix("locks:")`, the name `a` is
     /// the key `locks:a`. The default is none: a name is the key, byte for byte.
     ///
-    /// The prefix is added once, where names enter the lock manager. [`Lock::resources`](crate::Lock::resources),
-    /// errors, telemetry and [`LockParts`](crate::LockParts) have the keys, as nodes and other clients do, and
-    /// [`Redlock::from_parts`] adds nothing to them. So parts go to lock managers with another prefix.
+    /// The prefix is added once, where names enter the lock manager.
+    /// [`Lock::resources`](crate::Lock::resources), errors, telemetry and [`LockParts`](crate::LockParts)
+    /// have the keys, as nodes and other clients do, and [`Redlock::from_parts`] adds nothing to them. So
+    /// parts go to lock managers with another prefix.
     ///
-    /// In a Redis Cluster, a prefix with a hash tag, as `{locks}:`, puts the keys of all locks in one slot. Then
-    /// several resources can be locked together, and one shard has all the load.
+    /// In a Redis Cluster, a prefix with a hash tag, as `{locks}:`, puts the keys of all locks in one slot.
+    /// Then several resources can be locked together, and one shard has all the load.
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.key_prefix = prefix.into();
         self
@@ -97,19 +98,38 @@ impl RedlockBuilder {
 
     /// The share of a TTL by which the clocks of nodes and clients may drift apart while a lock lives, from 0
     /// to less than 1. Every validity is shorter than the TTL by `TTL x drift_factor + 2 ms`. The default is
-    /// 0.01. Time daemons count as well: unless `maxslewrate` is set, chrony corrects a clock by up to a twelfth
-    /// of its rate.
+    /// 0.01. Time daemons count as well: unless `maxslewrate` is set, chrony corrects a clock by up to a
+    /// twelfth of its rate.
     pub fn drift_factor(mut self, factor: f64) -> Self {
         self.drift_factor = factor;
         self
     }
 
-    /// For how many [delays](Self::retry_delay) a call goes on; 0 is a single attempt. The default is 3, so about
-    /// 0.6 s. An attempt after a report that the resources may be free costs none of them, and
-    /// [`Lock::attempts`](crate::Lock::attempts) says how many attempts there were.
+    /// Sets how many times a call retries after a [delay](Self::retry_delay). The default is 3, so a call
+    /// waits for about 0.6 s. With 0, a call does not wait at all.
+    ///
+    /// Attempts that follow a release notification or a split vote do not count, so a call can make more than
+    /// `count + 1` attempts. Use [`max_attempts`](Self::max_attempts) for a hard limit.
     pub fn retry_count(mut self, count: u32) -> Self {
         self.retry.count = Some(count);
         self.counts_retries = true;
+        self
+    }
+
+    /// Sets a hard limit on the number of attempts that a call makes, including the first. There is no limit
+    /// by default.
+    ///
+    /// Unlike [`retry_count`](Self::retry_count), this limit also counts the attempts that follow a release
+    /// notification or a split vote. Under contention, a call can therefore use up its attempts without
+    /// waiting for a single retry delay. node-redlock's `retryCount: n` corresponds to `max_attempts(n + 1)`.
+    ///
+    /// This option replaces the default retry count. If you also set a retry count or an
+    /// [`acquire_timeout`](Self::acquire_timeout), a call ends at whichever limit it reaches first. The limit
+    /// also applies to a call that uses [`retry_forever`](crate::LockRequest::retry_forever).
+    ///
+    /// With a limit of 0, [`build`](Self::build) returns [`ConfigError::ZeroMaxAttempts`].
+    pub fn max_attempts(mut self, attempts: u32) -> Self {
+        self.retry.max_attempts = Some(attempts);
         self
     }
 
@@ -120,9 +140,9 @@ impl RedlockBuilder {
     }
 
     /// Each call that locks tries for all of this time, as with
-    /// [`LockRequest::acquire_timeout`](crate::LockRequest::acquire_timeout), and then fails, also one that would
-    /// [wait forever](crate::LockRequest::retry_forever). With a [retry count](Self::retry_count), whichever ends
-    /// first. The default is no bound beside that count.
+    /// [`LockRequest::acquire_timeout`](crate::LockRequest::acquire_timeout), and then fails, also one that
+    /// would [wait forever](crate::LockRequest::retry_forever). With a [retry count](Self::retry_count),
+    /// whichever ends first. The default is no bound beside that count.
     pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
         self.retry.acquire_timeout = Some(timeout);
         self
@@ -131,8 +151,8 @@ impl RedlockBuilder {
     /// How long to wait after a failed attempt, before jitter; 1 ms at least. The default is 200 ms, and in
     /// a call without a retry count up to 3.2 s while the nodes report releases.
     ///
-    /// The wait ends early when nodes that can [watch](crate::LockBackend::watch) report that the resources may
-    /// be free.
+    /// The wait ends early when nodes that can [watch](crate::LockBackend::watch) report that the resources
+    /// may be free.
     pub fn retry_delay(mut self, delay: Duration) -> Self {
         self.retry.delay.set_delay(delay);
         self
@@ -167,8 +187,8 @@ impl RedlockBuilder {
     }
 
     /// How long each node may take to reply in each round. The default is a twentieth of the TTL, at least 50
-    /// ms and at most 2 s; it is never more than the initial validity of a lock with that TTL. Until a majority
-    /// of the nodes has had a connection, a call that locks gives them four times as long.
+    /// ms and at most 2 s; it is never more than the initial validity of a lock with that TTL. Until a
+    /// majority of the nodes has had a connection, a call that locks gives them four times as long.
     ///
     /// Healthy nodes never wait for it: it bounds a round in which so many nodes are silent that the others
     /// cannot decide.
@@ -177,9 +197,9 @@ impl RedlockBuilder {
         self
     }
 
-    /// Gives each lock a fencing token, [`Lock::fence`](crate::Lock::fence): a number that is higher than that of
-    /// every lock before on the same resources. The default is none; a single call can ask for one with
-    /// [`LockRequest::fenced`](crate::LockRequest::fenced).
+    /// Gives each lock a fencing token, [`Lock::fence`](crate::Lock::fence): a number that is higher than
+    /// that of every lock before on the same resources. The default is none; a single call can ask for one
+    /// with [`LockRequest::fenced`](crate::LockRequest::fenced).
     ///
     /// The nodes count their grants, in counters beside the keys. As clients propose their wall clock, the
     /// counters usually agree, and a lock takes one round trip, as one without a token. When they do not, it
@@ -188,8 +208,8 @@ impl RedlockBuilder {
     ///
     /// Locks without a token exclude these, and the other way round, but only locks with a token count.
     ///
-    /// * The nodes must not lose their counters, unless [`fence_quorum`](Self::fence_quorum) allows for it. The
-    ///   proposals make up for lost counters as far as the wall clocks of all clients and nodes agree.
+    /// * The nodes must not lose their counters, unless [`fence_quorum`](Self::fence_quorum) allows for it.
+    ///   The proposals make up for lost counters as far as the wall clocks of all clients and nodes agree.
     /// * Counters expire when they have not been used for a day: see
     ///   [`fence_counter_ttl`](Self::fence_counter_ttl).
     pub fn fenced(mut self) -> Self {
@@ -197,13 +217,13 @@ impl RedlockBuilder {
         self
     }
 
-    /// How many nodes have to grant a lock with a fencing token, and to have the token, from a majority to all
-    /// of them. The default is a majority.
+    /// How many nodes have to grant a lock with a fencing token, and to have the token, from a majority to
+    /// all of them. The default is a majority.
     ///
-    /// Tokens of a quorum of `q` of `n` nodes stay unique and in order when fewer than `2q - n` nodes lose their
-    /// counters between two grants: with 5 nodes, none for a quorum of 3, 2 for a quorum of 4, and 4 for all 5.
-    /// In return, fewer nodes may be unreachable when a lock is acquired. Extending and releasing it need a
-    /// majority, as ever.
+    /// Tokens of a quorum of `q` of `n` nodes stay unique and in order when fewer than `2q - n` nodes lose
+    /// their counters between two grants: with 5 nodes, none for a quorum of 3, 2 for a quorum of 4, and 4
+    /// for all 5. In return, fewer nodes may be unreachable when a lock is acquired. Extending and releasing
+    /// it need a majority, as ever.
     pub fn fence_quorum(mut self, nodes: usize) -> Self {
         self.fencing.set_quorum(nodes);
         self
@@ -232,10 +252,10 @@ impl RedlockBuilder {
     ///
     /// * A longer TTL is [`InvalidRequest::TtlTooLong`](crate::InvalidRequest::TtlTooLong), also of an
     ///   extension or a hand-over.
-    /// * A node whose server has been running for less than `max_ttl` has no vote when a lock is acquired: it may
-    ///   have forgotten a lock from before its restart, and by then all of those have ended. Its reply says
-    ///   so, as [`Transient`](crate::BackendErrorKind::Transient). It still extends and releases locks: it
-    ///   cannot have forgotten those.
+    /// * A node whose server has been running for less than `max_ttl` has no vote when a lock is acquired: it
+    ///   may have forgotten a lock from before its restart, and by then all of those have ended. Its reply
+    ///   says so, as [`Transient`](crate::BackendErrorKind::Transient). It still extends and releases locks:
+    ///   it cannot have forgotten those.
     /// * A node that does not reveal how long its server has been running is
     ///   [`Rejected`](crate::BackendErrorKind::Rejected): see
     ///   [`unknown_uptime_votes`](Self::unknown_uptime_votes).
@@ -249,16 +269,16 @@ impl RedlockBuilder {
     }
 
     /// Lets nodes vote that cannot tell how long their server has been running, which leaves them without the
-    /// guard of [`max_ttl`](Self::max_ttl): a node over a connection of your own, a Cluster, a server that does
-    /// not allow `INFO`. The default is that they have no vote in a lock manager with a guard.
+    /// guard of [`max_ttl`](Self::max_ttl): a node over a connection of your own, a Cluster, a server that
+    /// does not allow `INFO`. The default is that they have no vote in a lock manager with a guard.
     pub fn unknown_uptime_votes(mut self) -> Self {
         self.admission.unknown_uptime_votes = true;
         self
     }
 
     /// Lets only those servers vote when a lock is acquired that reveal their role and have none of the
-    /// [risks](crate::ServerRisk) to locks: no replica or promoted replica, no eviction, and unless there is a
-    /// [`max_ttl`](Self::max_ttl) an append-only file. The others are
+    /// [risks](crate::ServerRisk) to locks: no replica or promoted replica, no eviction, and unless there is
+    /// a [`max_ttl`](Self::max_ttl) an append-only file. The others are
     /// [`Rejected`](crate::BackendErrorKind::Rejected). The default is that they vote, and that the telemetry
     /// warns of them.
     pub fn safe_servers_only(mut self) -> Self {
@@ -292,8 +312,8 @@ impl RedlockBuilder {
 
     /// What telemetry calls this lock manager: the label `manager` of its metrics, and the field `manager` of
     /// its spans and of its events at the levels warn and info. With it, each kind of work of a process has
-    /// series and alerts of its own, although no metric has names of resources. The default is none: the label
-    /// and the field are left out, and the managers of a process without a label add up.
+    /// series and alerts of its own, although no metric has names of resources. The default is none: the
+    /// label and the field are left out, and the managers of a process without a label add up.
     ///
     /// Use few, such as the name of a job: each makes about a hundred series. It is for operators only, and
     /// nothing on the nodes depends on it.
@@ -303,10 +323,10 @@ impl RedlockBuilder {
     }
 
     /// The source of tokens and jitter: a function that fills a slice with random bytes, good enough for
-    /// secrets. Two lock managers with the same bytes hold the same lock together. The default is the operating
-    /// system's, which two processes never share, not even after a fork. The time goes into the tokens as well,
-    /// since virtual machines that were restored from one snapshot do share it for a while. Use a seeded one to
-    /// replay a test.
+    /// secrets. Two lock managers with the same bytes hold the same lock together. The default is the
+    /// operating system's, which two processes never share, not even after a fork. The time goes into the
+    /// tokens as well, since virtual machines that were restored from one snapshot do share it for a while.
+    /// Use a seeded one to replay a test.
     pub fn entropy(mut self, fill: impl FnMut(&mut [u8]) + Send + 'static) -> Self {
         self.entropy = Some(Entropy::new(fill));
         self
@@ -322,6 +342,9 @@ impl RedlockBuilder {
         let drift = Drift::new(self.drift_factor)?;
         if self.node_timeout.is_some_and(|timeout| timeout.is_zero()) {
             return Err(ConfigError::ZeroNodeTimeout);
+        }
+        if self.retry.max_attempts == Some(0) {
+            return Err(ConfigError::ZeroMaxAttempts);
         }
         if let Some(max_ttl) = self.admission.max_ttl {
             Ttl::new(max_ttl, drift).map_err(ConfigError::InvalidMaxTtl)?;
@@ -342,8 +365,13 @@ impl RedlockBuilder {
             None => Entropy::of_system().map_err(|reason| ConfigError::RandomSource { reason })?,
         };
         let mut retry = self.retry;
-        if retry.acquire_timeout.is_some() && !self.counts_retries {
-            retry.count = None;
+        // Either of the other limits replaces the default retry count.
+        if !self.counts_retries {
+            if retry.acquire_timeout.is_some() {
+                retry.count = None;
+            } else if let Some(attempts) = retry.max_attempts {
+                retry.count = retry.count.and(Some(attempts - 1));
+            }
         }
         let Self { runtime, node_timeout, admission, fencing, key_prefix, .. } = self;
         let key_prefix = (!key_prefix.is_empty()).then(|| key_prefix.into());

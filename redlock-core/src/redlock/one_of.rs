@@ -41,10 +41,12 @@ pub(crate) async fn acquire_one_of(manager: &Manager, terms: &Terms) -> Result<L
     if !stands_in_line {
         // Where nobody waits, calls may try at the same time.
         drop(waiting.ticket.take());
-        next = Some(search.any());
+        // A call with only one attempt must not spend it on a guess.
+        next = terms.retry.allows_attempt_after(1).then(|| search.any());
     } else if waiting.has_delay() {
         waiting.wait(until_one_is_free(nodes, terms, &mut next)).await;
     }
+    let mut searches: u32 = 0;
     loop {
         let lost = match search.attempt(next.take()).await {
             Err(lost @ (Error::Contended(_) | Error::NoQuorum(_))) => lost,
@@ -54,7 +56,9 @@ pub(crate) async fn acquire_one_of(manager: &Manager, terms: &Terms) -> Result<L
         if are_held {
             waiting.attempts.learn(now - waiting.begun);
         }
-        if !waiting.has_delay() {
+        // A search that finds every name held makes no attempt, but it still counts towards `max_attempts`.
+        searches = searches.saturating_add(1);
+        if !terms.retry.allows_attempt_after(searches.max(search.attempts)) || !waiting.has_delay() {
             return Err(lost);
         }
         if !mem::replace(&mut stands_in_line, true) {
@@ -102,7 +106,8 @@ impl Search<'_> {
         let mut left: Vec<Resources> = first.iter().cloned().collect();
         let mut has_looked = false;
         loop {
-            if self.left().is_some_and(|left| left.is_zero())
+            let is_out_of_time = self.left().is_some_and(|left| left.is_zero());
+            if (is_out_of_time || !self.terms.retry.allows_attempt_after(self.attempts))
                 && let Some(lost) = lost
             {
                 return Err(lost);
@@ -120,7 +125,8 @@ impl Search<'_> {
                 Err(error @ (Error::Contended(_) | Error::Rejected(_))) => error,
                 decided => return decided,
             };
-            // One name that no lock can have, as its key is of another type, must not hide that the others are held.
+            // One name that no lock can have, as its key is of another type, must not hide that the others
+            // are held.
             if !matches!((&lost, &error), (Some(Error::Contended(_)), Error::Rejected(_))) {
                 lost = Some(error);
             }
@@ -139,7 +145,7 @@ impl Search<'_> {
 
     /// A single attempt, which decides between calls that try at the same time.
     async fn try_one(&mut self, name: &Resources) -> Result<Lock, Error> {
-        let tried = acquire(self.manager, &self.terms.once(name, self.left())).await;
+        let tried = acquire(self.manager, &self.terms.once(name, self.attempts, self.left())).await;
         match tried {
             Ok(lock) => Ok(lock.after(self.attempts)),
             Err(error) => {

@@ -60,6 +60,33 @@ impl<R> LockRequest<R> {
         self
     }
 
+    /// Sets a hard limit on the number of attempts that this call makes, including the first.
+    ///
+    /// The limit also counts the attempts that follow a release notification or a split vote. It replaces the
+    /// lock manager's retry count and its [`max_attempts`](crate::RedlockBuilder::max_attempts). If this call
+    /// also has a retry count or a timeout, it ends at whichever limit it reaches first.
+    ///
+    /// With a limit of 0, the call fails with
+    /// [`InvalidRequest::ZeroMaxAttempts`](crate::InvalidRequest::ZeroMaxAttempts).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let lock = redlock.lock("report", Duration::from_secs(10)).max_attempts(5).await?;
+    /// assert!(lock.attempts() <= 5);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn max_attempts(mut self, attempts: u32) -> Self {
+        self.options.retry.max_attempts = Some(attempts);
+        if !self.options.counts_retries {
+            self.options.retry.count = Some(attempts.saturating_sub(1));
+        }
+        self
+    }
+
     /// As [`RedlockBuilder::retry_forever`](crate::RedlockBuilder::retry_forever), for this call. If the
     /// manager has [delays of its own](crate::RedlockBuilder::retry_delays), the last one is repeated.
     pub fn retry_forever(mut self) -> Self {
@@ -107,8 +134,8 @@ impl<R> LockRequest<R> {
     }
 
     /// The longest time that [`using`](LockRequest::using) and [`Lock::keep_alive`] hold the lock, counted
-    /// from the attempt that won it. It shortens a longer TTL. [`Lock::extend`] may exceed it. The default is no
-    /// bound.
+    /// from the attempt that won it. It shortens a longer TTL. [`Lock::extend`] may exceed it. The default is
+    /// no bound.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.options.hold.max = Some(max_hold);
         self
@@ -119,15 +146,16 @@ impl<R> LockRequest<R> {
     /// clocks differ: choose a time that is longer than the clocks differ, and shorter than the period. The
     /// default is none.
     ///
-    /// * Before it has passed, [`Lock::unlock`], the end of [`using`](LockRequest::using) and dropping the lock
-    ///   leave the keys to their TTL, and send nothing: they stay when the process has ended. `unlock` returns
-    ///   [`UnlockOutcome::Kept`](crate::UnlockOutcome::Kept). Later, all of them release the lock as usual.
+    /// * Before it has passed, [`Lock::unlock`], the end of [`using`](LockRequest::using) and dropping the
+    ///   lock leave the keys to their TTL, and send nothing: they stay when the process has ended. `unlock`
+    ///   returns [`UnlockOutcome::Kept`](crate::UnlockOutcome::Kept). Later, all of them release the lock as
+    ///   usual.
     /// * A request that is dropped before it has won leaves nothing behind, and a lock that is lost is lost.
-    /// * The keys' TTL is the longer of the request's and of what `min_hold` takes with clock drift. It may not
-    ///   be over [`max_ttl`](crate::RedlockBuilder::max_ttl). [`Lock::keep_alive`] extends the lock by the
-    ///   request's.
-    /// * Nothing shortens the life of a key: after a job that ends early, the lock stays for all of the TTL if
-    ///   that is longer, or for up to a TTL more when it has been extended.
+    /// * The keys' TTL is the longer of the request's and of what `min_hold` takes with clock drift. It may
+    ///   not be over [`max_ttl`](crate::RedlockBuilder::max_ttl). [`Lock::keep_alive`] extends the lock by
+    ///   the request's.
+    /// * Nothing shortens the life of a key: after a job that ends early, the lock stays for all of the TTL
+    ///   if that is longer, or for up to a TTL more when it has been extended.
     ///
     /// A `min_hold` over [`max_hold`](Self::max_hold) is
     /// [`InvalidRequest::MinHoldTooLong`](crate::InvalidRequest::MinHoldTooLong).
@@ -136,17 +164,17 @@ impl<R> LockRequest<R> {
         self
     }
 
-    /// As [`RedlockBuilder::fenced`](crate::RedlockBuilder::fenced), for this call. With a backend that has no
-    /// fencing tokens it fails as
+    /// As [`RedlockBuilder::fenced`](crate::RedlockBuilder::fenced), for this call. With a backend that has
+    /// no fencing tokens it fails as
     /// [`InvalidRequest::FencingUnsupported`](crate::InvalidRequest::FencingUnsupported).
     pub fn fenced(mut self) -> Self {
         self.options.fenced = true;
         self
     }
 
-    /// Shares the lock with any number of others that ask for it like this, on all machines: they read what it
-    /// guards. Whoever asks for it otherwise, with this library or another one, waits until all of them have
-    /// left, and then keeps them out. The default is a lock that keeps everybody out.
+    /// Shares the lock with any number of others that ask for it like this, on all machines: they read what
+    /// it guards. Whoever asks for it otherwise, with this library or another one, waits until all of them
+    /// have left, and then keeps them out. The default is a lock that keeps everybody out.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -166,8 +194,8 @@ impl<R> LockRequest<R> {
     /// * It does not become an exclusive one: release it, and lock again.
     ///
     /// With a backend that [cannot share](crate::LockBackend::can_share) it fails as
-    /// [`InvalidRequest::SharingUnsupported`](crate::InvalidRequest::SharingUnsupported), and for one of several
-    /// names, or with [`fenced`](Self::fenced), as
+    /// [`InvalidRequest::SharingUnsupported`](crate::InvalidRequest::SharingUnsupported), and for one of
+    /// several names, or with [`fenced`](Self::fenced), as
     /// [`InvalidRequest::NotShareable`](crate::InvalidRequest::NotShareable).
     pub fn shared(mut self) -> Self {
         self.options.shared = true;

@@ -5,8 +5,10 @@ use std::{fmt, sync::Arc, time::Duration};
 /// How failed attempts are retried. The default is 3 retries, each after 200 ms +- 100 ms.
 #[derive(Clone, Debug)]
 pub(crate) struct RetryPolicy {
-    /// The number of attempts after the first; `None` is no limit.
+    /// How many delays a call may wait for. `None` means no limit.
     pub(crate) count: Option<u32>,
+    /// A hard limit on attempts, including those that use up no delay. `None` means no limit.
+    pub(crate) max_attempts: Option<u32>,
     pub(crate) delay: Delay,
     /// Whether the last one of custom delays comes again and again.
     pub(crate) repeats_last: bool,
@@ -19,11 +21,22 @@ impl RetryPolicy {
     pub(crate) fn is_single(&self) -> bool {
         self.count == Some(0)
     }
+
+    /// Returns whether a call that has already made `made` attempts may make another.
+    pub(crate) fn allows_attempt_after(&self, made: u32) -> bool {
+        self.max_attempts.is_none_or(|max| made < max)
+    }
 }
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        Self { count: Some(3), delay: Delay::Usual, repeats_last: false, acquire_timeout: None }
+        Self {
+            count: Some(3),
+            max_attempts: None,
+            delay: Delay::Usual,
+            repeats_last: false,
+            acquire_timeout: None,
+        }
     }
 }
 
@@ -150,7 +163,7 @@ mod tests {
             (None, custom.clone(), false, &[50, 70], &[50, 70]),
             (Some(3), custom, true, &[50, 70, 70], &[50, 70, 70]),
         ] {
-            let policy = RetryPolicy { count, delay, repeats_last, acquire_timeout: None };
+            let policy = RetryPolicy { count, delay, repeats_last, ..RetryPolicy::default() };
             for (end, expected) in [(0, shortest), (1, longest)] {
                 let mut delays = Delays::new(&policy);
                 let all = (0..6).map_while(|_| (delays.next(|most| most * end), delays.grow(true)).0);

@@ -20,6 +20,7 @@ use crate::{
 /// The attempts of one call. Each delay that passes uses up a retry, whether a round follows or the call goes
 /// on waiting for its turn. A round within a delay uses up none.
 pub(crate) struct Attempts<'a> {
+    retry: &'a RetryPolicy,
     /// For how long a node may take to reply.
     pub(crate) node_timeout: Duration,
     /// When the call has to end, if it is bounded.
@@ -77,7 +78,7 @@ impl<'a> Attempts<'a> {
         let reserve = wait.map_or(node_timeout, |wait| node_timeout.min((wait / 4).max(MIN_TIMEOUT)));
         let (give_up, past) = (wait.and_then(|wait| now.checked_add(wait)), Past::default());
         let delays = Delays::new(retry);
-        Self { node_timeout, give_up, made: 0, delays, due: now, pace: Duration::ZERO, reserve, past }
+        Self { retry, node_timeout, give_up, made: 0, delays, due: now, pace: Duration::ZERO, reserve, past }
     }
 
     /// The time of a round that begins now. The first one has some even if its turn came late, as only the
@@ -89,12 +90,14 @@ impl<'a> Attempts<'a> {
         let no_delay_from = if self.delays.are_over() { Some(now) } else { self.give_up.map(latest) };
         // A round that breaks a tie is never the last: the one before has waited for the silent nodes.
         let last_from = no_delay_from.filter(|_| self.past.draws == 0).map(|from| from.max(self.due));
+        let last_from = if self.retry.allows_attempt_after(self.made) { last_from } else { Some(now) };
         Bounds { timeout: self.left(now).max(least).min(self.node_timeout), give_up: self.give_up, last_from }
     }
 
     /// What follows a round that began at `begun`, and is lost at `now`.
     pub(crate) fn after(&mut self, lost: &LostRound, begun: Instant, now: Instant, draw: Draw<'_>) -> Next {
-        if lost.was_left && !self.left(now).is_zero() {
+        let may_retry = self.retry.allows_attempt_after(self.made);
+        if may_retry && lost.was_left && !self.left(now).is_zero() {
             return Next::Now;
         }
         if lost.is_certain {
@@ -105,7 +108,9 @@ impl<'a> Attempts<'a> {
             self.past.shown = Some(lost.clone());
         }
         let holder = self.holder(lost);
-        if lost.reason != LossReason::Rejected && self.has_delay(now, draw) {
+        if !may_retry {
+            Next::Never
+        } else if lost.reason != LossReason::Rejected && self.has_delay(now, draw) {
             Next::WhenFree(holder)
         } else if holder == Holder::Nobody && self.past.draws < MOST_DRAWS {
             self.past.draws += 1;
@@ -218,7 +223,7 @@ mod tests {
 
     fn policy(count: Option<u32>, delay: u64, timeout: Option<u64>) -> RetryPolicy {
         let delay = Delay::Fixed { delay: ms(delay), jitter: ms(0) };
-        RetryPolicy { count, delay, acquire_timeout: timeout.map(ms), repeats_last: false }
+        RetryPolicy { count, delay, acquire_timeout: timeout.map(ms), ..RetryPolicy::default() }
     }
 
     /// A letter is the holder that a node names, `?` a refusal that names nobody, `.` no refusal.

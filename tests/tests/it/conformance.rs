@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use redlock_core::conformance::{self, Suite, Violation, Violations};
+use redlock_core::{
+    LockBackend,
+    conformance::{self, Suite, Violation, Violations},
+};
 use redlock_tests::harness::{Harness, Plain};
 
 use self::{
@@ -51,7 +54,9 @@ fn checks_that_did_not_run_are_listed_with_the_reason() {
         let (node, runtime) = (&harness.nodes[0], &harness.runtime);
         let passed = conformance::check(node, runtime).await.unwrap();
         assert_eq!(passed.skipped().len(), 10, "{passed}");
-        assert!(passed.to_string().contains("nothing_is_sent_late: no node that can be shut down was given"));
+        assert!(
+            passed.skipped().contains(&("nothing_is_sent_late", "no node that can be shut down was given"))
+        );
 
         let plain = Plain(node.clone());
         let passed = Suite::new(&plain, runtime).node(node).second(&plain).check().await.unwrap();
@@ -59,6 +64,35 @@ fn checks_that_did_not_run_are_listed_with_the_reason() {
         for (check, reason) in passed.skipped() {
             assert!(reason.starts_with("the backend"), "{check}: {reason}");
         }
+    });
+}
+
+#[test]
+fn report_lists_missing_protections_first_and_groups_skipped_checks() {
+    Harness::new(1).test(async |harness| {
+        let (node, runtime) = (&harness.nodes[0], &harness.runtime);
+        let report = conformance::check(&Plain(node.clone()), runtime).await.unwrap().to_string();
+        let lines: Vec<_> = report.lines().collect();
+        assert_eq!(lines[0], "The backend lacks these protections:");
+        for (line, protection) in
+            lines[1..].iter().zip(["One vote per", "The restart guard", "Fencing tokens"])
+        {
+            assert!(line.starts_with(&format!("  * {protection}")), "{report}");
+        }
+        assert!(lines.contains(&"  14 skipped because the backend has no fencing tokens"), "{report}");
+        assert!(lines.len() < 20, "{report}");
+    });
+}
+
+#[test]
+fn boxed_backend_keeps_every_ability() {
+    Harness::new(1).test(async |harness| {
+        let (node, runtime) = (&harness.nodes[0], &harness.runtime);
+        let boxed: Box<dyn LockBackend> = Box::new(node.clone());
+        let report = conformance::check(&boxed, runtime).await.unwrap().to_string();
+        assert_eq!(report, conformance::check(node, runtime).await.unwrap().to_string());
+        assert!(!report.contains("lacks"), "{report}");
+        assert_eq!(boxed.name(), Some("node 0"));
     });
 }
 

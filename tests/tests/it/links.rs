@@ -26,13 +26,13 @@ fn links_and_headings_are_read_as_a_browser_shows_them() {
 
 /// Only rustdoc hides lines of an example, and knows where an item's name leads.
 #[test]
-fn a_readme_reads_the_same_everywhere() {
+fn pages_have_no_hidden_doctest_lines_or_rustdoc_links() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    for readme in pages(root).iter().filter(|page| page.ends_with("README.md")) {
-        let (text, prose) = (text(readme), prose(&text(readme)));
+    for page in &pages(root) {
+        let (text, prose) = (text(page), prose(&text(page)));
         let mut examples = text.split("\n```").skip(1).step_by(2).filter(|block| block.starts_with("rust"));
-        assert!(!examples.any(|block| block.contains("\n# ") || block.contains("\n#\n")), "{readme:?}");
-        assert!(prose.match_indices("`]").all(|(at, _)| prose[at + 2..].starts_with('(')), "{readme:?}");
+        assert!(!examples.any(|block| block.contains("\n# ") || block.contains("\n#\n")), "{page:?}");
+        assert!(prose.match_indices("`]").all(|(at, _)| prose[at + 2..].starts_with('(')), "{page:?}");
     }
 }
 

@@ -96,6 +96,7 @@ mod sim {
     mod key_prefix;
     mod limits;
     mod locking;
+    mod max_attempts;
     mod memory;
     mod min_hold;
     pub(crate) mod notes;

@@ -54,6 +54,19 @@ async fn a_lock_manager_needs_no_more_than_urls(#[values(RedisRs, Fred)] adapter
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn builder_from_urls_accepts_options(#[values(RedisRs, Fred)] adapter: Adapter) {
+    let server = Server::start();
+    let builder = match adapter {
+        RedisRs => redlock_redis_rs::builder([server.url()]),
+        Fred => redlock_fred::builder([server.url()]),
+    };
+    let redlock = builder.unwrap().key_prefix("locks:").build().unwrap();
+    let _lock = redlock.lock("a", TTL).await.unwrap();
+    assert!(server.ttl("locks:a").is_some());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_is_sent_twice_is_granted_twice_and_its_key_lives_no_longer(
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {

@@ -213,3 +213,15 @@ fn after_a_suspension_a_lock_is_extended_in_time_and_a_loss_is_noticed_soon() {
         }
     }
 }
+
+#[test]
+fn remaining_follows_extensions_and_is_zero_after_a_loss() {
+    Harness::new(3).test(async |harness| {
+        let guard = harness.redlock().lock("x", s(10)).await.unwrap().keep_alive();
+        harness.sleep(60_000).await;
+        assert!((s(4)..s(10)).contains(&guard.remaining()), "{guard:?}");
+        harness.nodes.iter().for_each(|node| node.clear());
+        guard.lost().await;
+        assert_eq!(guard.remaining(), s(0));
+    });
+}
