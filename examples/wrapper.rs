@@ -14,7 +14,7 @@ use redlock_redis_rs::{
     MemoryBackend, Redlock, TokioRuntime, async_trait,
     node::{
         Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, Extend, FencedReply, HoldBack, Inspect,
-        KeyState, LockBackend, Raise, Release, ReleaseReply, Replace, ServerInfo, Watch,
+        KeyState, LockBackend, Raise, Release, ReleaseReply, Replace, ServerInfo, Shorten, Watch,
     },
 };
 
@@ -88,6 +88,14 @@ impl<B: LockBackend> LockBackend for Logged<B> {
 
     fn timed_out(&self, timeout: Duration) -> BackendError {
         self.inner.timed_out(timeout)
+    }
+
+    fn can_shorten(&self) -> bool {
+        self.inner.can_shorten()
+    }
+
+    async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
+        self.log("shorten", self.inner.shorten(request).await)
     }
 
     fn can_fence(&self) -> bool {

@@ -13,7 +13,7 @@ use std::{
 use redlock_redis_rs::{
     Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, Extend, FencedReply, HoldBack, Inspect,
     KeyState, LockBackend, NodeOutcome, NodeReply, Raise, RedisBackend, Redlock, RedlockBuilder, Release,
-    ReleaseReply, Replace, ServerInfo, Token, TokioRuntime, Watch, async_trait,
+    ReleaseReply, Replace, ServerInfo, Token, TokioRuntime, Watch, async_trait, node::Shorten,
 };
 
 use crate::{
@@ -238,6 +238,14 @@ impl LockBackend for MonitoredNode {
 
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
         self.observe("replace", request.new, self.node.replace(request), granted).await
+    }
+
+    fn can_shorten(&self) -> bool {
+        self.node.can_shorten()
+    }
+
+    async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
+        self.observe("shorten", request.token, self.node.shorten(request), granted).await
     }
 
     fn can_fence(&self) -> bool {

@@ -20,7 +20,9 @@ mod requests;
 pub(crate) mod server;
 pub(crate) mod watch;
 
-pub use self::requests::{Acquire, AcquireFenced, Annotate, Extend, HoldBack, Raise, Release, Replace};
+pub use self::requests::{
+    Acquire, AcquireFenced, Annotate, Extend, HoldBack, Raise, Release, Replace, Shorten,
+};
 
 /// One node: a server that grants, extends and releases keys, independent of all other nodes.
 ///
@@ -70,6 +72,10 @@ pub use self::requests::{Acquire, AcquireFenced, Annotate, Extend, HoldBack, Rai
 ///     number of tokens hold a key at one time if all of their requests are `shared`, each until its own TTL
 ///     has passed. For every other request, and so for all clients, the key is held for as long as one of
 ///     them holds it. The other clauses apply to each reader as to a holder.
+/// 15. **Shortening is never early.** On a node that [can shorten](Self::can_shorten), `shorten` makes each
+///     key that holds the token expire `ttl` from now, and no sooner. It leaves a key alone that expires
+///     sooner anyway, or that holds another token. For a shared lock, it affects only the reader with that
+///     token.
 ///
 /// A request that panics counts as [`BackendErrorKind::Indeterminate`], and is not polled again.
 ///
@@ -115,6 +121,26 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
         let _ = request;
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend cannot take over locks"))
+    }
+
+    /// Returns whether the node supports [`shorten`](Self::shorten). The default is `false`.
+    fn can_shorten(&self) -> bool {
+        false
+    }
+
+    /// Makes every key that holds the token expire no later than `ttl` from now.
+    ///
+    /// The lock manager sends this request when a lock is released before its
+    /// [`min_hold`](crate::LockRequest::min_hold) has passed, so that the keys expire when the minimum ends.
+    /// Unless every node supports it, the keys remain until their TTL expires instead.
+    ///
+    /// The reply is [`AcquireReply::Granted`] if all keys held the token, and [`AcquireReply::Refused`]
+    /// otherwise. The keys that held the token are shortened in either case.
+    ///
+    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
+    async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
+        let _ = request;
+        Err(BackendError::new(BackendErrorKind::Rejected, "this backend cannot shorten the TTL of a key"))
     }
 
     /// Whether the node has counters for fencing tokens: [`acquire_fenced`](Self::acquire_fenced) and
@@ -270,12 +296,18 @@ macro_rules! pass_on_requests {
             extend: Extend => $crate::AcquireReply;
             release: Release => $crate::ReleaseReply;
             replace: Replace => $crate::AcquireReply;
+            shorten: Shorten => $crate::AcquireReply;
             acquire_fenced: AcquireFenced => $crate::FencedReply;
             raise: Raise => $crate::FencedReply;
             hold_back: HoldBack => ();
             annotate: Annotate => ();
             inspect: Inspect => ::std::vec::Vec<$crate::KeyState>;
             watch: Watch => ();
+        }
+
+        fn can_shorten(&self) -> bool {
+            let $this = self;
+            $to.can_shorten()
         }
 
         fn can_fence(&self) -> bool {

@@ -48,6 +48,7 @@ mod notes;
 mod order;
 mod ownership;
 mod sharing;
+mod shortening;
 mod suite;
 mod taking_over;
 mod uptime;
@@ -123,15 +124,16 @@ checks! {
         another_instance_sees_the_keys: HeldByToken,
         /// After a grant, each instance reports the same server.
         another_instance_knows_the_server_by_the_same_identity: OneIdentity,
-        /// An inspection reports the state of each key, in order, and changes nothing. A backend without this ability
-        /// rejects it.
+        /// An inspection reports the state of each key, in order, and changes nothing. A backend without this
+        /// ability rejects it.
         an_inspection_reports_the_keys: HeldByToken,
     extending if always:
         /// A repeated acquire is granted again, and the key does not live longer for it.
         a_repeated_acquire_is_granted_and_extends_nothing: Idempotent,
         /// A repeated acquire after an extension does not shorten the extension.
         a_repeated_acquire_shortens_nothing: Idempotent,
-        /// Keys that the token already holds do not prevent an acquire of more, and do not live longer for it.
+        /// Keys that the token already holds do not prevent an acquire of more, and do not live longer for
+        /// it.
         an_acquire_of_some_that_are_held_is_granted: Idempotent,
         /// An extension lets a key live for the TTL from then on.
         an_extension_lengthens_the_ttl: ExtendNeverShortens,
@@ -140,8 +142,8 @@ checks! {
         /// An extension by less than the remaining TTL changes nothing.
         an_extension_never_shortens: ExtendNeverShortens,
     names if always:
-        /// Names that look alike are different keys: with spaces, controls, NUL, letters beyond ASCII, of 1 KiB and
-        /// more.
+        /// Names that look alike are different keys: with spaces, controls, NUL, letters beyond ASCII, of 1
+        /// KiB and more.
         names_are_taken_byte_for_byte: HeldByToken,
         /// A name with wildcards, or with the prefix of another one, stands for itself alone.
         names_are_no_patterns_and_no_prefixes: HeldByToken,
@@ -152,30 +154,34 @@ checks! {
         an_acquire_of_several_is_all_or_nothing: AllOrNothing,
         /// An extension of several keys extends none if the token lacks one, whichever it is.
         an_extension_of_several_is_all_or_nothing: AllOrNothing,
-        /// A release of several keys removes those that the token holds, and reports if one was not, whichever it is.
+        /// A release of several keys removes those that the token holds, and reports if one was not,
+        /// whichever it is.
         a_release_of_several_removes_what_is_held: AllOrNothing,
         /// A hundred keys are acquired, refused, extended and released as one.
         many_resources_are_one_request: AllOrNothing,
-        /// Of 40 clients that request the same two keys at the same time in either order, the first gets both.
+        /// Of 40 clients that request the same two keys at the same time in either order, the first gets
+        /// both.
         several_resources_are_taken_at_one_instant: AllOrNothing,
     taking_over if always:
-        /// A replacement moves the keys to the new token: the old one can no longer change them, nor be replaced
-        /// again.
+        /// A replacement moves the keys to the new token: the old one can no longer change them, nor be
+        /// replaced again.
         a_replacement_gives_the_keys_to_the_new_token: HeldByToken,
         /// A key that is free, or that another token holds, is not replaced.
         a_replacement_needs_the_old_token: HeldByToken,
-        /// A replacement of several keys, one of which the old token does not hold, replaces none, whichever it is.
+        /// A replacement of several keys, one of which the old token does not hold, replaces none, whichever
+        /// it is.
         a_replacement_of_several_is_all_or_nothing: AllOrNothing,
         /// A repeated replacement is granted again, even if some of the keys have been replaced already.
         a_repeated_replacement_is_granted: Idempotent,
         /// The keys live at least for the TTL of the replacement, and never shorter than before.
         a_replacement_lengthens_and_never_shortens: ExtendNeverShortens,
     order if always:
-        /// An acquire, its release and another client's acquire that are under way at once take effect in this order,
-        /// and so do extensions among them.
+        /// An acquire, its release and another client's acquire that are under way at once take effect in
+        /// this order, and so do extensions among them.
         requests_take_effect_in_order: InOrder,
-        /// A request with many long names, which takes longer to send and to read than the short one behind it, is
-        /// not overtaken. (Over several connections, as those of a pool, it is now and then, so there are many.)
+        /// A request with many long names, which takes longer to send and to read than the short one behind
+        /// it, is not overtaken. (Over several connections, as those of a pool, it is now and then, so there
+        /// are many.)
         a_long_request_is_not_overtaken: InOrder,
         /// A request whose future is dropped before its first poll does nothing, now or later.
         a_request_that_was_never_polled_does_nothing: InOrder,
@@ -183,8 +189,8 @@ checks! {
         a_release_removes_what_a_dropped_acquire_left: InOrder,
         /// After requests that were dropped or timed out, each reply still belongs to its request.
         replies_belong_to_their_requests: InOrder,
-        /// 300 requests for one key that one task starts at once take effect in order. (A runtime limits the work of
-        /// a task between two yields; beyond that, queues appear full or empty to it.)
+        /// 300 requests for one key that one task starts at once take effect in order. (A runtime limits the
+        /// work of a task between two yields; beyond that, queues appear full or empty to it.)
         order_is_kept_in_a_busy_task: InOrder,
         /// Many requests, one after the other, each get the right reply.
         many_requests_in_a_row_get_replies: InOrder,
@@ -193,10 +199,11 @@ checks! {
         a_watch_of_free_keys_completes_at_once: WatchMissesNothing,
         /// A watch of a held key waits until its timeout, or until it is dropped.
         a_watch_of_held_keys_waits: WatchMissesNothing,
-        /// A key that is released between a refused acquire and the start of the watch, or at the same time, ends the
-        /// watch.
+        /// A key that is released between a refused acquire and the start of the watch, or at the same time,
+        /// ends the watch.
         a_release_beside_the_start_of_a_watch_is_not_missed: WatchMissesNothing,
-        /// A watch ends soon after the release of its key, through another instance of the backend if there is one.
+        /// A watch ends soon after the release of its key, through another instance of the backend if there
+        /// is one.
         a_watch_ends_at_a_release_by_anybody: WatchMissesNothing,
         /// Of many watches of one key each ends at its release, whichever others have been dropped before.
         all_watches_of_a_key_end_at_its_release: WatchMissesNothing,
@@ -207,42 +214,53 @@ checks! {
         /// A watch of a key that is extended still ends at its release.
         a_watch_goes_on_after_an_extension: WatchMissesNothing,
     fencing if fencing::able:
-        /// A fenced acquire stores the token as any acquire does: others are refused, and only the holder extends and
-        /// releases.
+        /// A fenced acquire stores the token as any acquire does: others are refused, and only the holder
+        /// extends and releases.
         a_fenced_acquire_stores_the_token: HeldByToken,
         /// Each grant counts on by one, or up to a proposal that is higher. The first one of all starts at 1.
         a_grant_counts_on_or_up_to_the_proposal: CountersOnlyGrow,
         /// A proposal that is far ahead of the node's clock is not taken: the counters end in the year 2255.
         a_proposal_is_limited_by_the_nodes_clock: CountersOnlyGrow,
-        /// A repeated fenced acquire is granted with the same counter, whatever it proposes. With a further key it
-        /// counts.
+        /// A repeated fenced acquire is granted with the same counter, whatever it proposes. With a further
+        /// key it counts.
         a_repeated_fenced_acquire_keeps_the_counter: Idempotent,
-        /// A fenced acquire of several keys, one of which is held, takes none and changes no counter, whichever it
-        /// is.
+        /// A fenced acquire of several keys, one of which is held, takes none and changes no counter,
+        /// whichever it is.
         a_fenced_acquire_of_several_is_all_or_nothing: AllOrNothing,
-        /// Several resources get one number, which is higher than the counter of each, and from which each counts on.
+        /// Several resources get one number, which is higher than the counter of each, and from which each
+        /// counts on.
         several_resources_get_one_number: CountersOnlyGrow,
         /// A raise sets a counter that is lower, and leaves one that is higher, which is the reply.
         a_raise_sets_what_is_lower_and_leaves_what_is_higher: CountersOnlyGrow,
         /// A raise of a key that is free, or that another token holds, is refused and changes no counter.
         a_raise_needs_the_token: HeldByToken,
-        /// A raise of several keys raises the counters of all, and of none when the token holds only some of them.
+        /// A raise of several keys raises the counters of all, and of none when the token holds only some of
+        /// them.
         a_raise_of_several_is_all_or_nothing: AllOrNothing,
-        /// A raise with a TTL lets the keys live for it, and never shorter than before; one without leaves their
-        /// expiry.
+        /// A raise with a TTL lets the keys live for it, and never shorter than before; one without leaves
+        /// their expiry.
         a_raise_extends_by_its_ttl_and_never_shortens: ExtendNeverShortens,
-        /// A counter is still there when its key has been released, has expired, or has been given to another token.
+        /// A counter is still there when its key has been released, has expired, or has been given to another
+        /// token.
         a_counter_outlives_its_key: CountersOnlyGrow,
         /// A counter that nobody has used for its TTL is gone, and no earlier.
         a_counter_lives_for_its_ttl: CountersOnlyGrow,
-        /// A counter lives on from each raise, also from one to a lower number: it has to outlive a lock that is
-        /// extended for longer than its TTL.
+        /// A counter lives on from each raise, also from one to a lower number: it has to outlive a lock that
+        /// is extended for longer than its TTL.
         a_raise_keeps_the_counter_alive: CountersOnlyGrow,
         /// All numbers up to 2^53 - 1 are exact. When none is left, requests are rejected and change nothing.
         counters_are_exact_up_to_the_highest: CountersOnlyGrow,
+    shortening if shortening::able:
+        /// Shortening makes the token's keys expire after the requested TTL, and never makes them live
+        /// longer.
+        shortened_keys_expire_on_time: ShorteningIsNeverEarly,
+        /// Shortening does not affect a key that holds another token.
+        shortening_needs_the_token: ShorteningIsNeverEarly,
+        /// Shortening a reader's hold does not affect the other readers of the key.
+        shortening_affects_only_one_reader: ShorteningIsNeverEarly,
     notes if notes::able:
-        /// An inspection that asks for notes shows the last one of the holder, and none of an earlier holder. Any
-        /// other shows none.
+        /// An inspection that asks for notes shows the last one of the holder, and none of an earlier holder.
+        /// Any other shows none.
         a_note_is_shown_while_its_token_holds_the_key: NoteChangesNoLock,
         /// A note of 256 bytes is stored whole, whatever its text.
         a_note_is_stored_as_it_is: NoteChangesNoLock,
@@ -257,8 +275,8 @@ checks! {
         /// A note expires with its key. Written again after an extension, it lives on with it.
         a_note_lives_as_long_as_its_key: NoteChangesNoLock,
     sharing if sharing::able:
-        /// Readers are granted beside each other, and keep out everybody else until the last one has left; a holder
-        /// that is no reader keeps them out.
+        /// Readers are granted beside each other, and keep out everybody else until the last one has left; a
+        /// holder that is no reader keeps them out.
         readers_share_a_key_and_keep_others_out: ReadersShare,
         /// A key with readers is held until the last of them has left or its TTL has passed, and no longer.
         a_key_is_held_until_the_last_reader_is_out: ReadersShare,
@@ -270,7 +288,8 @@ checks! {
         a_reader_takes_the_place_of_another: ReadersShare,
         /// A reader gets all of several keys or none, whichever is taken.
         several_keys_are_read_together_or_not_at_all: AllOrNothing,
-        /// New readers of a key that has readers are refused while they are held back; everybody else is served.
+        /// New readers of a key that has readers are refused while they are held back; everybody else is
+        /// served.
         new_readers_wait_while_they_are_held_back: ReadersShare,
         /// A watch of a reader waits for as long as new readers are held back, and not for those that read.
         a_watch_of_a_reader_ends_when_new_ones_are_let_in: WatchMissesNothing,
@@ -285,28 +304,28 @@ checks! {
         /// A request without a reply is not sent again. Needs [`NodeControl::commands`] and
         /// [`NodeControl::stop`].
         a_request_is_not_sent_again: OneRoundTrip,
-        /// A request with a very short timeout ends before its deadline, with a reply or as indeterminate, and the
-        /// next ones work.
+        /// A request with a very short timeout ends before its deadline, with a reply or as indeterminate,
+        /// and the next ones work.
         a_short_timeout_ends_the_request: BoundedByTimeout,
         /// A timeout of [`MAX_TTL`](crate::MAX_TTL) works like any other.
         a_long_timeout_works: BoundedByTimeout,
-        /// While the node is stopped, requests end within their timeout, as indeterminate, and the first one after
-        /// that works. Needs [`NodeControl::stop`].
+        /// While the node is stopped, requests end within their timeout, as indeterminate, and the first one
+        /// after that works. Needs [`NodeControl::stop`].
         a_stopped_node_fails_before_the_deadline: BoundedByTimeout,
         /// A request waits for a late reply within its timeout. Needs [`NodeControl::stop`].
         a_slow_reply_is_awaited: BoundedByTimeout,
-        /// On a stopped node, an acquire times out or is dropped, and its release is polled behind it: no key is left
-        /// when the node continues. Needs [`NodeControl::stop`].
+        /// On a stopped node, an acquire times out or is dropped, and its release is polled behind it: no key
+        /// is left when the node continues. Needs [`NodeControl::stop`].
         a_release_behind_an_acquire_that_timed_out_leaves_no_key: InOrder,
-        /// While the node is down, requests fail within their timeout, as indeterminate or transient, and work again
-        /// soon after it is up. Needs [`NodeControl::shut_down`].
+        /// While the node is down, requests fail within their timeout, as indeterminate or transient, and
+        /// work again soon after it is up. Needs [`NodeControl::shut_down`].
         a_node_that_is_down_fails_before_the_deadline: BoundedByTimeout,
         /// An acquire that timed out while the node was down does not run when the node is up again. Needs
         /// [`NodeControl::shut_down`].
         nothing_is_sent_late: BoundedByTimeout,
     uptime if always:
-        /// After a grant, the uptime is known, and then grows no faster than time passes. A backend without this
-        /// ability rejects it.
+        /// After a grant, the uptime is known, and then grows no faster than time passes. A backend without
+        /// this ability rejects it.
         an_uptime_grows_no_faster_than_time: UptimeNeverTooLong,
         /// A node that has restarted without its keys has been running since then at most. Needs
         /// [`NodeControl::restart_empty`](NodeControl::restart_empty).

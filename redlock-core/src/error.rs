@@ -1,6 +1,6 @@
 //! The errors, by what to do about each.
 
-use std::fmt;
+use std::{fmt, time::Instant};
 
 use crate::{
     backend::inspect::Holder, error::reply::NodeReply, invalid::InvalidRequest, resources::Resources,
@@ -19,7 +19,10 @@ pub enum Error {
     #[error("{} held by {} ({_0})", Are(_0), By(_0))]
     Contended(Box<RoundReport>),
     /// Too few nodes replied before the deadline for a quorum: alert an operator.
-    #[error("no quorum of nodes for {} ({_0})", .0.resources)]
+    ///
+    /// Rarely, the servers are healthy, but competing clients split the vote in every attempt that the call
+    /// was allowed to make. The message says so in that case.
+    #[error("no quorum of nodes for {}{} ({_0})", .0.resources, if .0.refusal.is_split_vote { SPLIT_VOTE } else { "" })]
     NoQuorum(Box<RoundReport>),
     /// So many nodes reject the request that no quorum is left: fix the configuration. Retries do not help.
     #[error("rejected by the nodes for {} ({_0})", .0.resources)]
@@ -31,6 +34,8 @@ pub enum Error {
     #[error("invalid request: {0}")]
     InvalidRequest(#[from] InvalidRequest),
 }
+
+const SPLIT_VOTE: &str = ": competing clients split the vote, and none of them was seen to hold the lock";
 
 impl Error {
     /// A lock whose validity has ended, without a request to any node.
@@ -44,20 +49,24 @@ impl Error {
             Self::Contended(mut report) => {
                 report.refusal = Refusal { holder: None, ..refusal };
                 report.holder = refusal.holder;
-                Self::Contended(report)
+                if refusal.is_split_vote { Self::NoQuorum(report) } else { Self::Contended(report) }
             }
             other => other,
         }
     }
 
-    /// The error of a call for one of these `names`, after so many `attempts` before, in place of that for one of
-    /// them alone.
+    /// The error of a call for one of these `names`, after so many `attempts` before, in place of that for
+    /// one of them alone.
     pub(crate) fn of_one_among(self, names: &Resources, attempts: u32) -> Self {
         let widen = |report: Box<RoundReport>| {
             let key = report.refusal.endless.and_then(|position| report.resources.as_slice().get(position));
             let endless = key.and_then(|key| names.iter().position(|name| name == key));
             Box::new(RoundReport {
-                refusal: Refusal { endless, ..Refusal::default() },
+                refusal: Refusal {
+                    endless,
+                    is_split_vote: report.refusal.is_split_vote,
+                    ..Refusal::default()
+                },
                 resources: names.clone(),
                 attempts: report.attempts.saturating_add(attempts),
                 ..*report
@@ -113,6 +122,8 @@ pub(crate) struct Refusal {
     pub(crate) endless: Option<usize>,
     /// Whether another call of the same lock manager has the lock.
     pub(crate) is_own: bool,
+    /// Whether the call met only split votes and never a holder, so the lock may well be free.
+    pub(crate) is_split_vote: bool,
 }
 
 impl RoundReport {
@@ -147,6 +158,8 @@ pub(crate) struct LostRound {
     pub(crate) is_certain: bool,
     /// Nobody polled it until its time was up.
     pub(crate) was_left: bool,
+    /// When the last grant or refusal arrived, in a round that has a deadline.
+    pub(crate) last_vote: Option<Instant>,
     pub(crate) attempts: u32,
     pub(crate) replies: Vec<NodeReply>,
 }
@@ -159,6 +172,7 @@ impl LostRound {
             no_quorum_holds: true,
             is_certain: true,
             was_left: false,
+            last_vote: None,
             attempts: 0,
             replies: Vec::new(),
         }

@@ -71,7 +71,7 @@ pub use self::{
 pub mod node {
     pub use crate::backend::{
         Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, BackendErrorKind, Extend, FencedReply,
-        HoldBack, LockBackend, Raise, Release, ReleaseReply, Replace,
+        HoldBack, LockBackend, Raise, Release, ReleaseReply, Replace, Shorten,
         inspect::{Holder, HolderPrefix, Inspect, KeyState},
         note::Note,
         server::{ServerClock, ServerInfo, ServerRisk, ServerRole},

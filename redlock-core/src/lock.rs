@@ -38,7 +38,8 @@ pub(crate) mod lease;
 ///   it sends the release: what works under a dropped lock stays alone.
 /// * [`forget`](Lock::forget) leaves it until its TTL ends.
 ///
-/// With a [`min_hold`](crate::LockRequest::min_hold) that has not passed, the first two leave it as well.
+/// If the lock has a [`min_hold`](crate::LockRequest::min_hold) that has not passed, unlocking or dropping it
+/// makes the keys expire when the minimum ends.
 #[must_use = "keep it, as in `let lock = ..`: one that is dropped is released (`let _ = ..` drops it at once)"]
 pub struct Lock {
     state: Share,
@@ -84,8 +85,8 @@ impl Lock {
         self
     }
 
-    /// The name, without the lock manager's [`key_prefix`](crate::RedlockBuilder::key_prefix): of a lock on one
-    /// of several, the one that it is. Of a lock on several, it is the first.
+    /// The name, without the lock manager's [`key_prefix`](crate::RedlockBuilder::key_prefix): of a lock on
+    /// one of several, the one that it is. Of a lock on several, it is the first.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -115,12 +116,13 @@ impl Lock {
 
     /// The fencing token, if the lock was requested with one: see
     /// [`RedlockBuilder::fenced`](crate::RedlockBuilder::fenced) and
-    /// [`LockRequest::fenced`](crate::LockRequest::fenced). It is below 2^53, and extensions do not change it.
+    /// [`LockRequest::fenced`](crate::LockRequest::fenced). It is below 2^53, and extensions do not change
+    /// it.
     ///
-    /// No other lock on one of these resources ever has the same number, and every lock that is requested after
-    /// this one was won has a higher one. Send it with each write: a resource that remembers the highest number
-    /// and refuses a lower one is safe from a holder that was paused for so long that it has lost its lock. This
-    /// does not depend on clocks.
+    /// No other lock on one of these resources ever has the same number, and every lock that is requested
+    /// after this one was won has a higher one. Send it with each write: a resource that remembers the
+    /// highest number and refuses a lower one is safe from a holder that was paused for so long that it has
+    /// lost its lock. This does not depend on clocks.
     #[must_use]
     pub fn fence(&self) -> Option<NonZeroU64> {
         self.state.fence
@@ -141,8 +143,8 @@ impl Lock {
         self.state.remaining().unwrap_or_default()
     }
 
-    /// The number of attempts that it took to get the lock, including the last one. Waiting for other calls of
-    /// the same lock manager is no attempt.
+    /// The number of attempts that it took to get the lock, including the last one. Waiting for other calls
+    /// of the same lock manager is no attempt.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.attempts
@@ -191,14 +193,14 @@ impl Lock {
 
     /// Releases the lock: one attempt, decided by a quorum.
     ///
-    /// With a [`min_hold`](crate::LockRequest::min_hold) that has not passed, a valid lock is over here,
-    /// but keeps others out: nothing is sent.
+    /// If the lock has a [`min_hold`](crate::LockRequest::min_hold) that has not passed, this makes the keys
+    /// expire when the minimum ends, and returns [`UnlockOutcome::Kept`].
     ///
     /// # Errors
     ///
-    /// [`Error::NoQuorum`] or [`Error::Rejected`] when no quorum replied whether a valid lock was still held. The
-    /// lock is over all the same. On nodes that did not release it, the release is retried in the background,
-    /// until the keys have expired.
+    /// [`Error::NoQuorum`] or [`Error::Rejected`] when no quorum replied whether a valid lock was still held.
+    /// The lock is over all the same. On nodes that did not release it, the release is retried in the
+    /// background, until the keys have expired.
     ///
     /// # Cancellation
     ///
@@ -268,12 +270,13 @@ impl Drop for Lock {
     fn drop(&mut self) {
         if self.armed {
             let LeaseState { nodes, claim, .. } = &*self.state;
-            if self.state.leave_to_ttl(self.hold_until(|until| until.min)).is_some() {
-                nodes.telemetry().kept(&claim.token);
-                return;
-            }
+            let is_kept = self.state.keep_until(self.hold_until(|until| until.min)).is_some();
             self.state.end_by_drop();
-            nodes.telemetry().dropped(&claim.token);
+            if is_kept {
+                nodes.telemetry().kept(&claim.token);
+            } else {
+                nodes.telemetry().dropped(&claim.token);
+            }
         }
     }
 }
@@ -287,12 +290,12 @@ pub enum UnlockOutcome {
     /// No quorum held it any more: it had lapsed, or its keys were deleted. Another client may have held it
     /// meanwhile.
     NotHeld,
-    /// It is held on: its [`min_hold`](crate::LockRequest::min_hold) has not passed. Nothing was sent, and
-    /// the keys stay until their TTL ends, also without this process.
+    /// The lock still excludes other clients, because its [`min_hold`](crate::LockRequest::min_hold) has not
+    /// passed. The keys expire when the minimum ends, even if this process exits.
     #[non_exhaustive]
     Kept {
-        /// For how long nobody else gets the lock, at least: its validity when it was unlocked. Its keys outlive
-        /// that by clock drift, and by up to a TTL if an extension was under way.
+        /// The shortest time for which no other client can acquire the lock. The keys outlive this time by
+        /// the drift allowance, or by up to a TTL on a server that could not be reached.
         remaining: Duration,
     },
 }
@@ -368,8 +371,16 @@ impl From<Lock> for LockParts {
 async fn release(state: &LeaseState, min: Option<Instant>) -> Result<UnlockOutcome, Error> {
     let LeaseState { nodes, claim, .. } = state;
     let release = || async {
-        if let Some(remaining) = state.leave_to_ttl(min) {
-            return Ok(UnlockOutcome::Kept { remaining });
+        if let Some(remaining) = state.keep_until(min) {
+            let start = nodes.now();
+            if nodes.can_shorten() && !rarely(held::shorten(nodes, claim, remaining)).await {
+                state.report_lost(Loss::Gone);
+                // The keys on the remaining minority protect nothing, and would only hinder other clients.
+                drop(nodes.release_all(claim));
+                return Ok(UnlockOutcome::NotHeld);
+            }
+            let elapsed = nodes.now() - start;
+            return Ok(UnlockOutcome::Kept { remaining: remaining.saturating_sub(elapsed) });
         }
         let has_lapsed = !state.end();
         // The removal is sent right behind the release, which does not wait for it.

@@ -9,7 +9,7 @@ use self::server::{Armed, Counting, Failure, Order, Outcome, Server, Verb, count
 use crate::{
     backend::{
         Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, BackendErrorKind, Extend, FencedReply,
-        HoldBack, LockBackend, Raise, Release, ReleaseReply, Replace,
+        HoldBack, LockBackend, Raise, Release, ReleaseReply, Replace, Shorten,
         inspect::{Inspect, KeyState},
         server::ServerInfo,
         watch::Watch,
@@ -94,8 +94,8 @@ impl MemoryBackend {
     }
 
     /// Shuts the node down: requests fail at once as [`BackendErrorKind::Indeterminate`], and so do those
-    /// that waited. The node keeps its keys, which still expire: see [`restart_empty`](Self::restart_empty) for
-    /// one that forgets them.
+    /// that waited. The node keeps its keys, which still expire: see [`restart_empty`](Self::restart_empty)
+    /// for one that forgets them.
     pub fn shut_down(&self) {
         let waiting = {
             let mut state = self.node.state();
@@ -120,8 +120,8 @@ impl MemoryBackend {
         self.resume();
     }
 
-    /// Restarts the node without its keys, as a server that keeps nothing on disk: requests that waited fail as
-    /// [`BackendErrorKind::Indeterminate`].
+    /// Restarts the node without its keys, as a server that keeps nothing on disk: requests that waited fail
+    /// as [`BackendErrorKind::Indeterminate`].
     pub fn restart_empty(&self) {
         self.shut_down();
         self.clear();
@@ -183,8 +183,8 @@ impl MemoryBackend {
         self.with_key(resource, |_, ttl| ttl)
     }
 
-    /// Passes the value and the remaining TTL of a key that has not expired to `look`, both of the same instant,
-    /// and returns its result; `None` when there is no such key.
+    /// Passes the value and the remaining TTL of a key that has not expired to `look`, both of the same
+    /// instant, and returns its result; `None` when there is no such key.
     ///
     /// # Panics
     ///
@@ -194,8 +194,8 @@ impl MemoryBackend {
         self.node.state().keys.get(resource, now).map(|key| look(key.value(), key.expires() - now))
     }
 
-    /// The counter of a resource for [fencing tokens](crate::Lock::fence); `None` before its first fenced grant,
-    /// and when it has expired.
+    /// The counter of a resource for [fencing tokens](crate::Lock::fence); `None` before its first fenced
+    /// grant, and when it has expired.
     #[must_use]
     pub fn counter(&self, resource: &str) -> Option<NonZeroU64> {
         let now = self.node.runtime.now();
@@ -221,8 +221,8 @@ impl MemoryBackend {
         self.node.state().notes.get(resource, now).map(|note| note.value().text.clone())
     }
 
-    /// How many [readers](crate::LockRequest::shared) share a key. The key itself holds the text `(shared)` as
-    /// long as there are any.
+    /// How many [readers](crate::LockRequest::shared) share a key. The key itself holds the text `(shared)`
+    /// as long as there are any.
     #[must_use]
     pub fn readers(&self, resource: &str) -> usize {
         let now = self.node.runtime.now();
@@ -324,6 +324,15 @@ impl LockBackend for MemoryBackend {
 
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Replace(request.ttl, request.old.clone(), request.new.clone());
+        self.ask(verb, request.resources, request.shared, request.timeout).await
+    }
+
+    fn can_shorten(&self) -> bool {
+        true
+    }
+
+    async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
+        let verb = Verb::Shorten(request.ttl, request.token.clone());
         self.ask(verb, request.resources, request.shared, request.timeout).await
     }
 

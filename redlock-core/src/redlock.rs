@@ -97,9 +97,11 @@ impl Redlock {
         prefix.map_or_else(|| names.clone(), |prefix| names.with_prefix(prefix))
     }
 
-    /// As [`Redlock::lock`] with a single attempt, at once: it waits for no other call, but for the answer when
-    /// this lock manager is just releasing the same names. When several clients try at the same instant and none
-    /// gets a majority, they try again, five times at most, so that one gets it.
+    /// Tries to acquire the lock, and returns [`Error::Contended`] if it is held.
+    ///
+    /// The call does not wait for the holder. If this lock manager is just releasing the same names, it waits
+    /// for that release. If several clients try at the same instant and split the vote, they retry after
+    /// short random delays until one of them holds the lock.
     ///
     /// Right after this lock manager has had the lock for half a second and 200 round trips, the call leaves
     /// it free for five trips, or 5 ms if that is longer. Otherwise, a loop could keep others out for ever.

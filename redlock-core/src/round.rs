@@ -9,7 +9,7 @@ use std::{
 use crate::{
     error::{LostRound, reply::NodeReply},
     round::{claim::Claim, fan_out::FanOut, fencing::Fence, nodes::Nodes, votes::Votes},
-    rules::quorum::{LossReason, Tally},
+    rules::quorum::{LossReason, Tally, Vote, quorum},
     runtime::rarely,
     telemetry::Verb,
     token::Token,
@@ -54,6 +54,9 @@ pub(crate) struct Bounds {
     pub(crate) give_up: Option<Instant>,
     /// From when on no other round would follow, if there is such a time.
     pub(crate) last_from: Option<Instant>,
+    /// Whether the round follows a split vote. If it fails, it must find out whether another client has a
+    /// majority.
+    pub(crate) after_split_vote: bool,
 }
 
 impl AcquireRound {
@@ -66,8 +69,8 @@ impl AcquireRound {
         Self { nodes: nodes.clone(), claim, fan_out, votes, verb, fence, bounds, settled: false }
     }
 
-    /// Keeps the keys of a round that is won. Returns `false` if nobody polled the round until its time was up:
-    /// then they are being removed.
+    /// Keeps the keys of a round that is won. Returns `false` if nobody polled the round until its time was
+    /// up: then they are being removed.
     fn keep(&self) -> bool {
         self.claim.ledger.keep()
     }
@@ -83,8 +86,8 @@ impl AcquireRound {
         is_granted && self.keep()
     }
 
-    /// Collects the votes. A round that others follow gives up early, unless the missing replies may end them.
-    /// The last one waits for silent nodes if only they can show why it was lost.
+    /// Collects the votes. A round that others follow gives up early, unless the missing replies may end
+    /// them. The last one waits for silent nodes if only they can show why it was lost.
     async fn is_granted(&mut self, valid_until: Instant) -> bool {
         let Self { nodes, votes, fan_out, bounds, .. } = self;
         let is_last = || bounds.last_from.is_some_and(|from| from <= nodes.now());
@@ -92,6 +95,9 @@ impl AcquireRound {
             let last = is_last();
             votes.yield_early(!last);
             let enough = |tally: &Tally| {
+                if bounds.after_split_vote {
+                    return tally.number(Vote::No) >= quorum(nodes.len());
+                }
                 tally.loss_reason() != LossReason::NoQuorum || !last && !tally.may_be_rejected()
             };
             let is_granted = votes.collect(fan_out, Some(valid_until), enough).await;

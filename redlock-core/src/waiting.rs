@@ -34,6 +34,7 @@ use crate::{
 
 pub(crate) mod attempts;
 pub(crate) mod reports;
+mod split_vote;
 
 /// The waits of one call.
 pub(crate) struct Waiting<'a> {
@@ -105,11 +106,9 @@ impl<'a> Waiting<'a> {
                 self.again(false);
             }
             Next::WhenFree(holder) => self.until_free(rollback, &lost, holder).await,
-            Next::Draw(trips) => {
+            Next::RetrySplitVote(longest_delay) => {
                 self.settle(rollback).await;
-                // The round may have waited for a silent node, and the release has not.
-                self.rivals.refused(nodes.now() - now, None);
-                self.briefly(nodes.draw_time(trips * self.rivals.trip()), pending()).await;
+                self.briefly(nodes.draw_time(longest_delay), pending()).await;
             }
             Next::Never => refusal = self.why_not(rollback, &lost).await,
         }
@@ -118,6 +117,8 @@ impl<'a> Waiting<'a> {
             return Ok(());
         }
         refusal.is_own = self.ticket.is_held(nodes.now());
+        refusal.is_split_vote =
+            !(self.attempts.found_holder() || refusal.is_own || refusal.endless.is_some());
         Err(self.attempts.why(lost).into_acquire_error(&self.terms.resources).refused(refusal))
     }
 
@@ -210,8 +211,8 @@ impl<'a> Waiting<'a> {
         self.rivals = rivals;
     }
 
-    /// Waits until the keys of the last attempt are removed. A call that has waited in vain, or that has a note
-    /// itself, learns more of who kept it out.
+    /// Waits until the keys of the last attempt are removed. A call that has waited in vain, or that has a
+    /// note itself, learns more of who kept it out.
     async fn why_not(&mut self, rollback: Rollback, lost: &LostRound) -> Refusal {
         let (nodes, terms) = (self.nodes, self.terms);
         let asks = lost.reason == LossReason::Refused && (terms.note.is_some() || self.attempts.made > 1);

@@ -23,6 +23,7 @@ pub use self::{
     contention::{Contention, contend},
     faults::{Fault, Faults, Struck},
     fencing::Fencing,
+    regions::{Outage, Regions},
     summary::{Outcome, Summary, Violation},
     timeline::Timeline,
 };
@@ -36,6 +37,7 @@ mod fencing;
 mod ledger;
 mod nemesis;
 mod network;
+mod regions;
 mod summary;
 mod timeline;
 
@@ -73,6 +75,10 @@ impl Run {
     ///
     /// The first check that failed.
     pub fn run(&self) -> Result<Summary, Violation> {
+        // Every seed also checks a simultaneous start, which needs a network without faults.
+        let started = Regions::random(self.seed).start_together(self.seed);
+        started.map_err(|what| Violation { seed: self.seed, at: Duration::ZERO, what })?;
+
         let sim = Sim::new(self.seed);
         let world = World::new(&sim, self);
         let finished = catch_unwind(AssertUnwindSafe(|| {
@@ -158,6 +164,13 @@ impl World {
         let fencing = Plan::draw(run.fencing, run.guard, run.seed, number, faults, all());
         let backends = nodes.iter().map(|(node, _)| node.clone()).collect();
         let network = Network::new(sim.process(0), run.seed, backends, faults, run.timeline.clone());
+        // In a third of the runs, the nodes are at unequal distances from each client.
+        if run.seed % 3 == 2 {
+            for (client, node) in (0..clients).flat_map(|client| (0..number).map(move |node| (client, node)))
+            {
+                network.set_distance(client, node, rng.random_range(Duration::ZERO..FARTHEST));
+            }
+        }
         if faults.has(Fault::Drift) {
             network.strike(Fault::Drift);
         }
@@ -426,6 +439,8 @@ const MOST_TASKS: usize = 3;
 const NOBODY_QUEUES: &str = "Waiters { resources: 0, waiting: 0 }";
 /// Two clocks differ by less than a hundredth, which is what the default drift factor allows.
 const FASTEST: i32 = 4_500;
+/// The longest one-way distance in a run with faults. A round trip must fit into the shortest node timeout.
+const FARTHEST: Duration = Duration::from_millis(7);
 /// How late tasks start at most, with the fault that delays them.
 const SLOW: Duration = Duration::from_millis(100);
 /// How long a running client may take to notice a loss.

@@ -68,6 +68,32 @@ impl<'a> Extend<'a> {
     }
 }
 
+/// A request to make keys expire sooner, for [`LockBackend::shorten`](crate::LockBackend::shorten).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Shorten<'a> {
+    /// The keys to shorten.
+    pub resources: &'a Resources,
+    /// The token that a key must hold to be shortened.
+    pub token: &'a Token,
+    /// The longest time for which the keys may still live, in whole milliseconds as in [`Acquire::ttl`].
+    pub ttl: Duration,
+    /// How long the node may take to reply.
+    pub timeout: Duration,
+    /// Whether the caller drops the request at the timeout, as in [`Acquire::caller_enforces_timeout`].
+    pub caller_enforces_timeout: bool,
+    /// Whether the token belongs to a reader of a shared lock.
+    pub shared: bool,
+}
+
+impl<'a> Shorten<'a> {
+    /// Creates a request for an exclusive lock, with `caller_enforces_timeout` set to `false`.
+    #[must_use]
+    pub fn new(resources: &'a Resources, token: &'a Token, ttl: Duration, timeout: Duration) -> Self {
+        Self { resources, token, ttl, timeout, caller_enforces_timeout: false, shared: false }
+    }
+}
+
 /// A request to remove keys.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -219,8 +245,8 @@ pub struct Annotate<'a> {
     pub timeout: Duration,
     /// Whether the caller drops the request at the timeout, as in [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether it is for a reader. There is room for one note, so readers have that of the last one. `new` sets
-    /// it to false.
+    /// Whether it is for a reader. There is room for one note, so readers have that of the last one. `new`
+    /// sets it to false.
     pub shared: bool,
 }
 

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     backend::{
         Acquire, AcquireReply, Annotate, BackendError, Extend, HoldBack, LockBackend, Release, ReleaseReply,
-        Replace,
+        Replace, Shorten,
         inspect::{Inspect, KeyState},
         watch::Watch,
     },
@@ -311,6 +311,17 @@ impl<'k> Holder<'k> {
         let request = Extend::new(&resources, &self.token, ttl, self.timeout);
         let request = Extend { shared: self.shared, ..request };
         self.ask(&format!("extends by {ttl:?}"), &resources, self.backend.extend(request)).await
+    }
+
+    pub(super) async fn shorten(
+        &self,
+        names: impl Into<Resources> + Send,
+        ttl: Duration,
+    ) -> Seen<'k, AcquireReply> {
+        let resources = names.into();
+        let request = Shorten::new(&resources, &self.token, ttl, self.timeout);
+        let request = Shorten { shared: self.shared, ..request };
+        self.ask(&format!("shortens to {ttl:?}"), &resources, self.backend.shorten(request)).await
     }
 
     /// Replaces the token of another holder with this one.

@@ -13,13 +13,10 @@ use super::{
     ALONE, Asked, TOGETHER,
     case::Case,
     node_control::NodeControl,
-    sharing,
+    sharing, shortening, uptime,
     verdict::{Clause, Outcome, Passed, Verdict, Violations},
 };
-use crate::{
-    backend::{BackendErrorKind, LockBackend},
-    runtime::Runtime,
-};
+use crate::{backend::LockBackend, runtime::Runtime};
 
 /// A backend to check, and how.
 pub struct Suite<'a> {
@@ -110,9 +107,8 @@ impl<'a> Suite<'a> {
     /// Dropping the future leaves keys behind, and the node as it is at that moment.
     pub async fn check(&self) -> Result<Passed, Violations> {
         let mut outcomes = vec![TOGETHER[0].1(self).await];
-        // A backend knows its server after the first grant, and may forget it when a later check restarts the
-        // node.
-        let missing_protections = missing_protections(self.backend);
+        // A backend knows its server after the first grant, and may forget it when a later check restarts the node.
+        let has_identity = self.backend.server().is_some_and(|server| server.id.is_some());
         if outcomes[0].is_ok() {
             let others: Vec<_> = TOGETHER[1..].iter().map(|(_, check)| check(self)).collect();
             outcomes.extend(stream::iter(others).buffered(AT_ONCE).collect::<Vec<_>>().await);
@@ -120,13 +116,15 @@ impl<'a> Suite<'a> {
                 outcomes.push(check(self).await);
             }
         }
+        let has_uptime = !outcomes.iter().any(|outcome| matches!(outcome, Ok(uptime::UNKNOWN)));
+        let missing_protections = missing_protections(self.backend, has_identity, has_uptime);
         let mut passed = Passed { missing_protections, ..Passed::default() };
         let mut violations = Vec::new();
         for ((name, _), outcome) in TOGETHER.iter().chain(ALONE).zip(outcomes) {
             match outcome {
                 Ok(Verdict::Passed) => passed.passed.push(name),
                 // A test that expects nothing to be skipped may be older than this ability.
-                Ok(sharing::CANNOT) => {}
+                Ok(sharing::CANNOT | shortening::CANNOT) => {}
                 Ok(Verdict::Skipped(reason)) => passed.skipped.push((name, reason)),
                 Err(violation) => violations.push(violation),
             }
@@ -172,15 +170,15 @@ impl fmt::Debug for Suite<'_> {
     }
 }
 
-/// Describes each protection that the backend cannot provide. The backend must have granted a request before.
-fn missing_protections(backend: &dyn LockBackend) -> Vec<&'static str> {
+/// Describes each protection that the backend cannot provide.
+fn missing_protections(backend: &dyn LockBackend, has_identity: bool, has_uptime: bool) -> Vec<&'static str> {
     let mut missing = Vec::new();
-    if backend.server().is_none_or(|server| server.id.is_none()) {
+    if !has_identity {
         missing.push(
             "One vote per server: `server()` returns no ID, so a server that is listed twice votes twice.",
         );
     }
-    if backend.uptime().is_err_and(|error| error.kind() == BackendErrorKind::Rejected) {
+    if !has_uptime {
         missing.push(
             "The restart guard: `uptime()` is not supported, so `max_ttl` cannot exclude a server that has just \
              restarted.",
@@ -190,6 +188,12 @@ fn missing_protections(backend: &dyn LockBackend) -> Vec<&'static str> {
         missing.push(
             "Fencing tokens: `can_fence()` returns false, so a data store cannot reject writes from an expired \
              lock.",
+        );
+    }
+    if !backend.can_shorten() {
+        missing.push(
+            "A punctual `min_hold`: `can_shorten()` returns false, so a lock can outlast its minimum by up to a \
+             TTL.",
         );
     }
     missing

@@ -66,5 +66,6 @@ fn uptime(case: &Case<'_>) -> Result<Option<Duration>, Violation> {
     }
 }
 
-const UNKNOWN: Verdict = Verdict::Skipped("the backend cannot tell how long its server has been running");
+pub(super) const UNKNOWN: Verdict =
+    Verdict::Skipped("the backend cannot tell how long its server has been running");
 const NOT_RESTARTED: Verdict = Verdict::Skipped("no node that can be restarted without its keys was given");

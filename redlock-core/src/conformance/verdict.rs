@@ -34,6 +34,8 @@ pub enum Clause {
     NoteChangesNoLock = 13,
     /// 14: readers keep writers out, and no other reader.
     ReadersShare = 14,
+    /// 15: shortening is never early.
+    ShorteningIsNeverEarly = 15,
 }
 
 impl Clause {
@@ -61,6 +63,7 @@ impl Clause {
             Self::UptimeNeverTooLong => "an uptime is never too long",
             Self::NoteChangesNoLock => "a note changes no lock",
             Self::ReadersShare => "readers keep writers out, and no other reader",
+            Self::ShorteningIsNeverEarly => "shortening is never early",
         }
     }
 
@@ -112,6 +115,10 @@ impl Clause {
             Self::ReadersShare => {
                 "readers hold a key together, each until its own TTL has passed; for everybody else it is held \
                  until the last of them is out"
+            }
+            Self::ShorteningIsNeverEarly => {
+                "a key that holds the token expires after the requested TTL, unless it expires sooner anyway; \
+                 other holders and other readers are not affected"
             }
         }
     }

@@ -120,10 +120,7 @@ impl Deref for Share {
 impl Drop for Share {
     fn drop(&mut self) {
         if self.shares.fetch_sub(1, Ordering::AcqRel) == 1 && self.is_dropped.load(Ordering::Relaxed) {
-            let answered = self.nodes.release_all(&self.claim).until_most_replied();
-            let released = self.take_ticket().pass_on_behind(answered);
-            self.nodes.run_in_background(async { released.await.until(|_| false).await });
-            annotation::remove_later(&self.nodes, &self.claim);
+            self.release_in_background();
         }
     }
 }
@@ -164,6 +161,8 @@ struct Validity {
     valid_until: Instant,
     /// Released, or known to be lost. It never changes back.
     over: bool,
+    /// The end of the minimum hold, if the lease was ended before it while it was still valid.
+    kept_until: Option<Instant>,
 }
 
 impl LeaseState {
@@ -175,7 +174,7 @@ impl LeaseState {
         ticket: Ticket,
         fence: Option<NonZeroU64>,
     ) -> Self {
-        let state = Mutex::new(Validity { valid_until, over: false });
+        let state = Mutex::new(Validity { valid_until, over: false, kept_until: None });
         let telemetry = LockTelemetry::begin(nodes.telemetry(), &**nodes.runtime());
         let (over, ticket) = (Latch::default(), Mutex::new(ticket));
         let (shares, is_dropped) = (AtomicUsize::new(1), AtomicBool::new(false));
@@ -197,7 +196,8 @@ impl LeaseState {
         self.state().valid_until
     }
 
-    /// Ends the lease in this process: it is released, lost, or handed over. Returns whether it was still valid.
+    /// Ends the lease in this process: it is released, lost, or handed over. Returns whether it was still
+    /// valid.
     pub(crate) fn end(&self) -> bool {
         let disputed = self.claim.ledger.close();
         let before = {
@@ -230,14 +230,37 @@ impl LeaseState {
         key.strip_prefix(prefix).unwrap_or(key)
     }
 
-    /// Ends a lease that is valid, before `min`, without a release: its keys stay. Returns for how long it
-    /// would have been valid.
-    pub(crate) fn leave_to_ttl(&self, min: Option<Instant>) -> Option<Duration> {
+    /// Ends a valid lease whose minimum hold, which lasts until `min`, has not passed. Its keys must then
+    /// remain.
+    ///
+    /// Returns how long other clients are still excluded, or `None` if the lock can be released as usual.
+    pub(crate) fn keep_until(&self, min: Option<Instant>) -> Option<Duration> {
         let min = min?;
-        let left = self.remaining().filter(|_| self.nodes.now() < min)?;
+        let rest_of_minimum = min.checked_duration_since(self.nodes.now()).filter(|rest| !rest.is_zero())?;
+        let validity = self.remaining()?;
+        self.state().kept_until = Some(min);
         self.end();
         drop(self.take_ticket());
-        Some(left)
+        Some(if self.nodes.can_shorten() { rest_of_minimum } else { validity })
+    }
+
+    /// Releases a lock that was dropped. Before its minimum hold has passed, this only shortens the keys.
+    fn release_in_background(&self) {
+        let Self { nodes, claim, .. } = self;
+        let kept_until = self.state().kept_until;
+        if let Some(remaining) = kept_until.and_then(|until| until.checked_duration_since(nodes.now())) {
+            if nodes.can_shorten() {
+                let (task_nodes, claim) = (nodes.clone(), claim.clone());
+                nodes.run_in_background(
+                    async move { _ = held::shorten(&task_nodes, &claim, remaining).await },
+                );
+            }
+            return;
+        }
+        let answered = nodes.release_all(claim).until_most_replied();
+        let released = self.take_ticket().pass_on_behind(answered);
+        nodes.run_in_background(async { released.await.until(|_| false).await });
+        annotation::remove_later(nodes, claim);
     }
 
     /// The place in the queue of the process: dropping it passes the turn on.
@@ -271,8 +294,8 @@ impl LeaseState {
         self.extend_within(ttl, Duration::MAX, None).await
     }
 
-    /// As [`LeaseState::extend`], but waits for replies no longer than `timeout`, and for a validity that ends
-    /// at `most`.
+    /// As [`LeaseState::extend`], but waits for replies no longer than `timeout`, and for a validity that
+    /// ends at `most`.
     pub(crate) async fn extend_within(
         &self,
         ttl: Ttl,

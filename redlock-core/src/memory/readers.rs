@@ -20,6 +20,7 @@ use crate::{
 pub(super) enum Reading<'a> {
     Acquire(Duration),
     Extend(Duration),
+    Shorten(Duration),
     /// The token that it replaces.
     Replace(Duration, &'a Token),
     Release,
@@ -57,7 +58,7 @@ impl Contents {
                 Reading::Acquire(_) => true,
                 Reading::Extend(_) => reads,
                 Reading::Replace(_, old) => reads || self.reads(name, old).is_some(),
-                Reading::Release => true,
+                Reading::Shorten(_) | Reading::Release => true,
             };
             if !may {
                 return Outcome::No;
@@ -69,6 +70,7 @@ impl Contents {
                 Reading::Acquire(ttl) => until.or(Some(now + ttl)),
                 Reading::Extend(ttl) => until.max(Some(now + ttl)),
                 Reading::Replace(ttl, old) => until.max(self.reads(name, old)).max(Some(now + ttl)),
+                Reading::Shorten(ttl) => until.min(Some(now + ttl)),
                 Reading::Release => None,
             };
             let readers = self.readers.entry(name.to_owned()).or_default();
@@ -87,7 +89,11 @@ impl Contents {
                 }
             }
         }
-        if had_all || !matches!(reading, Reading::Release) { Outcome::Yes } else { Outcome::No }
+        if had_all || !matches!(reading, Reading::Shorten(_) | Reading::Release) {
+            Outcome::Yes
+        } else {
+            Outcome::No
+        }
     }
 
     /// Lets new readers wait for the owner, where there are readers now. Of several, the one that waits last
@@ -114,8 +120,8 @@ impl Contents {
         }
     }
 
-    /// Forgets the readers whose time is over, and all of a key that they have lost. Returns whether the key is
-    /// free for a reader.
+    /// Forgets the readers whose time is over, and all of a key that they have lost. Returns whether the key
+    /// is free for a reader.
     pub(super) fn look(&mut self, name: &str, now: Instant) -> bool {
         let value = self.keys.get(name, now).map(Key::value);
         if let Some(readers) = self.readers.get_mut(name) {

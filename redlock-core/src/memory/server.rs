@@ -254,6 +254,23 @@ impl Contents {
                 }
                 Outcome::Yes
             }
+            Verb::Shorten(ttl, token) => {
+                let mut outcome = Outcome::Yes;
+                for name in order.resources.iter() {
+                    match self
+                        .keys
+                        .get(name, now)
+                        .filter(|key| key.value() == token.as_str())
+                        .map(Key::expires)
+                    {
+                        Some(expires) => {
+                            self.keys.put(name, token.as_str().to_owned(), expires.min(now + *ttl))
+                        }
+                        None => outcome = Outcome::No,
+                    }
+                }
+                outcome
+            }
             Verb::Raise { token, fence, ttl, counter_ttl } => {
                 if order.resources.iter().any(|name| held(&self.keys, name, token) != Some(true)) {
                     return Ok(Outcome::No);
@@ -380,6 +397,7 @@ pub(super) struct Order {
 pub(super) enum Verb {
     Acquire(Duration, Token, Option<Counting>),
     Extend(Duration, Token),
+    Shorten(Duration, Token),
     Raise {
         token: Token,
         fence: NonZeroU64,
@@ -402,6 +420,7 @@ impl Verb {
         match self {
             Self::Acquire(ttl, token, None) => Some((token, Reading::Acquire(*ttl))),
             Self::Extend(ttl, token) => Some((token, Reading::Extend(*ttl))),
+            Self::Shorten(ttl, token) => Some((token, Reading::Shorten(*ttl))),
             Self::Replace(ttl, old, new) => Some((new, Reading::Replace(*ttl, old))),
             Self::Release(token) => Some((token, Reading::Release)),
             _ => None,

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     backend::{
-        Acquire, AcquireFenced, Annotate, Extend, HoldBack, Raise, Release, Replace, inspect::Inspect,
-        note::Note,
+        Acquire, AcquireFenced, Annotate, Extend, HoldBack, Raise, Release, Replace, Shorten,
+        inspect::Inspect, note::Note,
     },
     resources::Resources,
     token::{SHARED, Token},
@@ -112,6 +112,15 @@ impl<'a> Command<'a> {
             &scripts::READ_ON,
             READERS,
         )
+    }
+
+    /// Returns the command that makes the token's keys expire within the TTL. The server replies 1 if every
+    /// key held the token, and 0 otherwise.
+    #[must_use]
+    pub fn shorten(request: &Shorten<'a>) -> Self {
+        let arguments = [Some(text(request.token)), Some(ms(request.ttl)), None];
+        let exclusive = Self::eval(&scripts::SHORTEN, request.resources, arguments);
+        exclusive.or_of_reader(request.shared, &scripts::SHORTEN_READER, READERS)
     }
 
     /// Replies 1 when every key held the token and is removed, else 0.
@@ -286,7 +295,8 @@ impl<'a> Command<'a> {
         self.name
     }
 
-    /// The script of an `EVAL`, which is its first argument. A client that takes static text need not copy it.
+    /// The script of an `EVAL`, which is its first argument. A client that takes static text need not copy
+    /// it.
     #[must_use]
     pub fn script(&self) -> Option<&'static str> {
         self.script.filter(|_| self.name == "EVAL").map(|script| script.text)
@@ -299,7 +309,8 @@ impl<'a> Command<'a> {
         all.into_iter()
     }
 
-    /// Passes the [arguments](Self::arguments) on one by one, which takes less time than to iterate over them.
+    /// Passes the [arguments](Self::arguments) on one by one, which takes less time than to iterate over
+    /// them.
     #[inline]
     pub fn for_each_argument(&self, mut take: impl FnMut(Argument<'a>)) {
         if let Some(script) = self.script {

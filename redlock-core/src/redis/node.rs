@@ -16,7 +16,7 @@ use super::{
 use crate::{
     backend::{
         Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, BackendErrorKind, Extend, FencedReply,
-        HoldBack, LockBackend, Raise, Release, ReleaseReply, Replace,
+        HoldBack, LockBackend, Raise, Release, ReleaseReply, Replace, Shorten,
         inspect::{Inspect, KeyState},
         server::ServerInfo,
         watch::Watch,
@@ -36,8 +36,8 @@ pub struct Node<C: ClientConnection> {
 }
 
 impl<C: ClientConnection> Node<C> {
-    /// A server. The first request connects. Without `tracking`, it cannot [watch](LockBackend::watch) keys, and
-    /// calls that wait try again after their delay.
+    /// A server. The first request connects. Without `tracking`, it cannot [watch](LockBackend::watch) keys,
+    /// and calls that wait try again after their delay.
     pub fn server(connect: Connect<C>, tracking: Option<Tracking<C>>) -> Self {
         Self::with(move || {
             Link::new(
@@ -132,6 +132,15 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
         call.send(|| Command::replace(&request)).await?.vote()
+    }
+
+    fn can_shorten(&self) -> bool {
+        true
+    }
+
+    async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
+        let call = self.call(request.timeout, request.caller_enforces_timeout, None);
+        call.send(|| Command::shorten(&request)).await?.vote()
     }
 
     fn can_fence(&self) -> bool {

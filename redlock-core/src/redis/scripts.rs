@@ -1,6 +1,12 @@
 //! The scripts. Each runs at one instant, all or nothing.
 //!
 //! Over a connection that a node makes itself, each is sent whole once, by `EVAL`, and then by its hash.
+//!
+//! A script that votes for a lock must run a write command, even if it has nothing to change. A read-only
+//! replica then replies with an error. Otherwise the replica would vote with the keys that it has copied from
+//! its primary, and the primary would in effect have several votes. To acquire, the scripts use a `SET` whose
+//! condition is false. To extend, they use `PEXPIRE` with the key's remaining TTL, because a server that is
+//! out of memory still allows that.
 
 /// A script, and its SHA-1, by which a server knows it once it has run it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,14 +20,19 @@ pub(super) struct Script {
 /// `NX` leaves keys alone that already hold the token, so a second execution does not extend them. Readers
 /// are named only where nobody else is in the way.
 pub(super) const ACQUIRE: Script = Script {
-    hash: "de80e0c3c488760d717a0be54fbf136fe91e6a15",
+    hash: "3d672420f0bb1f8652bc4ffc356d60cb3821106e",
     text: "\
-local held
+local held, held_key
 for _, key in ipairs(KEYS) do
   local value = redis.call('GET', key)
-  if value and value ~= ARGV[1] and (not held or held == '(shared)') then held = string.sub(value, 1, 8) end
+  if value and value ~= ARGV[1] and (not held or held == '(shared)') then
+    held, held_key = string.sub(value, 1, 8), key
+  end
 end
-if held then return ARGV[3] and ARGV[3] .. held or 0 end
+if held then
+  redis.call('SET', held_key, ARGV[1], 'NX', 'PX', ARGV[2]) -- Fails on a replica.
+  return ARGV[3] and ARGV[3] .. held or 0
+end
 for _, key in ipairs(KEYS) do
   redis.call('SET', key, ARGV[1], 'NX', 'PX', ARGV[2])
 end
@@ -30,36 +41,47 @@ return 1",
 
 /// As [`ACQUIRE`], for one resource.
 pub(super) const ACQUIRE_ONE: Script = Script {
-    hash: "16c9dd3e66bd646c31f63761f4cfceea19c82252",
+    hash: "6577d4956496a9a29996299cb97066a21b591612",
     text: "\
-local v=redis.call('GET',KEYS[1]) \
-if v then return v==ARGV[1] and 1 or ARGV[3] and ARGV[3]..string.sub(v,1,8) or 0 end \
-redis.call('SET',KEYS[1],ARGV[1],'PX',ARGV[2]) \
-return 1",
+if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return 1 end
+local value = redis.call('GET', KEYS[1])
+if value == ARGV[1] then return 1 end
+return ARGV[3] and ARGV[3] .. string.sub(value, 1, 8) or 0",
 };
 
 /// KEYS: the resources. ARGV: token, TTL in ms.
 ///
-/// A key that already lives longer is left alone: a late extension must not shorten a newer one.
+/// A key that already lives longer keeps its expiry, because a late extension must not shorten a newer one.
 pub(super) const EXTEND: Script = Script {
-    hash: "4200510a7a2b5cedf8918254b3d66b5c04155c2a",
+    hash: "6fca350a2f14d476cc6ce3b8746064c258cdd739",
     text: "\
 for _, key in ipairs(KEYS) do
   if redis.call('GET', key) ~= ARGV[1] then return 0 end
 end
 for _, key in ipairs(KEYS) do
-  if redis.call('PTTL', key) < tonumber(ARGV[2]) then redis.call('PEXPIRE', key, ARGV[2]) end
+  redis.call('PEXPIRE', key, math.max(redis.call('PTTL', key), ARGV[2]))
 end
 return 1",
 };
 
 /// As [`EXTEND`], for one resource.
 pub(super) const EXTEND_ONE: Script = Script {
-    hash: "c1230f830fe0653f1187d6f298581b35d996fb43",
+    hash: "0bb3d8aecddee196dde6eb574e13ad9308a4c6e9",
     text: "\
-if redis.call('GET',KEYS[1])~=ARGV[1] then return 0 end \
-if redis.call('PTTL',KEYS[1])<tonumber(ARGV[2]) then redis.call('PEXPIRE',KEYS[1],ARGV[2]) end \
-return 1",
+if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
+return redis.call('PEXPIRE', KEYS[1], math.max(redis.call('PTTL', KEYS[1]), ARGV[2]))",
+};
+
+/// Makes each key that holds the token expire within the TTL. KEYS: the resources. ARGV: token, TTL in ms.
+pub(super) const SHORTEN: Script = Script {
+    hash: "1a512b8e816d277b9171da47e53a954ecc6b2fcf",
+    text: "\
+local reply = 1
+for _, key in ipairs(KEYS) do
+  if redis.call('GET', key) ~= ARGV[1] then reply = 0
+  elseif redis.call('PTTL', key) > tonumber(ARGV[2]) then redis.call('PEXPIRE', key, ARGV[2]) end
+end
+return reply",
 };
 
 /// KEYS: the resources. ARGV: token.
@@ -109,7 +131,7 @@ return 1",
 /// numbers are at most 2^53 - 1, so that a double has them exactly, and `%.0f` prints all of their digits.
 /// Where the token is already stored but there is no counter any more, it counts: each grant has a number.
 pub(super) const ACQUIRE_FENCED: Script = Script {
-    hash: "7f1dacf2c3dc4e7a30c5736d88f6276c4c0e5c87",
+    hash: "e391bd71316aa3aef77eabb1820df87eeb717714",
     text: "\
 local n, highest, free, seen, held = #KEYS / 2, 0, false, {}, nil
 local lives = ARGV[4] ~= '0' and ARGV[4]
@@ -125,8 +147,10 @@ for i, key in ipairs(KEYS) do
     return redis.error_reply('FENCE no counter is stored at ' .. key)
   else highest = math.max(highest, tonumber(value)) end
 end
-if held then return ARGV[5] and ARGV[5] .. held or 0 end
-if not free and highest > 0 then return highest end
+if held or not free and highest > 0 then
+  redis.call('SET', KEYS[1], ARGV[1], redis.call('GET', KEYS[1]) and 'NX' or 'XX', 'PX', ARGV[2]) -- Fails on a replica.
+  return held and (ARGV[5] and ARGV[5] .. held or 0) or highest
+end
 local now = redis.call('TIME')
 local counter = math.max(highest + 1, math.min(tonumber(ARGV[3]), now[1] * 1000000 + now[2] + 1000000))
 if counter > 9007199254740991 then return redis.error_reply('FENCE no number is left') end
@@ -140,9 +164,10 @@ return counter",
 
 /// As [`ACQUIRE_FENCED`], for one resource.
 pub(super) const ACQUIRE_FENCED_ONE: Script = Script {
-    hash: "ec12e5a6d329cedf13246bc04e9521cd0e207cf7",
+    hash: "f0ce95fca82820b09402ccbf6f28d67ba92ccbe8",
     text: "\
 local k,c=KEYS[1],KEYS[2] local v,s=redis.call('GET',k),redis.call('GET',c) local f=0 \
+if v then redis.call('SET',k,ARGV[1],'NX','PX',ARGV[2]) end \
 if v and v~=ARGV[1] then return ARGV[5] and ARGV[5]..string.sub(v,1,8) or 0 end \
 if s then f=tonumber(s) \
 if not string.match(s,'^[1-9]%d*$') or #s>16 or f>9007199254740991 then \
@@ -163,7 +188,7 @@ return f",
 /// has to outlive a lock that is extended for longer than that. A server whose memory is full allows this,
 /// but no `SET`.
 pub(super) const RAISE: Script = Script {
-    hash: "dc2841a5d3429161c648ecf96c91b74d67ab6c65",
+    hash: "41780a94f157e1308f86c4023a130874d3585d71",
     text: "\
 local n, fence, ttl, counters = #KEYS / 2, tonumber(ARGV[2]), tonumber(ARGV[3]), {}
 for i = 1, n do
@@ -189,14 +214,15 @@ for i = n + 1, 2 * n do
   end
 end
 for i = 1, n do
-  if ttl > 0 and redis.call('PTTL', KEYS[i]) < ttl then redis.call('PEXPIRE', KEYS[i], ARGV[3]) end
+  local lives = math.max(redis.call('PTTL', KEYS[i]), ttl)
+  if lives > 0 then redis.call('PEXPIRE', KEYS[i], lives) end
 end
 return highest",
 };
 
 /// As [`RAISE`], for one resource.
 pub(super) const RAISE_ONE: Script = Script {
-    hash: "8e2c3ead05f9931ea121ae0a988b7cd4dab98ad8",
+    hash: "77ba70a27b0d879ae94f5881c93d87e700eb6091",
     text: "\
 local k,c,f,t=KEYS[1],KEYS[2],tonumber(ARGV[2]),tonumber(ARGV[3]) \
 if redis.call('GET',k)~=ARGV[1] then return 0 end \
@@ -208,7 +234,7 @@ if n>=f and (ARGV[4] or redis.call('PTTL',c)==-1) then \
 f=n if ARGV[4] then redis.call('PEXPIRE',c,ARGV[4]) end \
 else f=math.max(f,n) s=string.format('%.0f',f) \
 if ARGV[4] then redis.call('SET',c,s,'PX',ARGV[4]) else redis.call('SET',c,s) end end \
-if t>0 and redis.call('PTTL',k)<t then redis.call('PEXPIRE',k,ARGV[3]) end \
+t=math.max(redis.call('PTTL',k),t) if t>0 then redis.call('PEXPIRE',k,t) end \
 return f",
 };
 
@@ -226,10 +252,11 @@ return f",
 /// The first line of this script and of [`READ_NO_MORE`] does the same as the rest, for a reader that is
 /// alone: most are.
 pub(super) const READ: Script = Script {
-    hash: "72efe6452c70ae775a87754ed406c25e76563645",
+    hash: "b74437a5a424923decf9f22fa7ee71ca9326b2ef",
     text: "\
 if #KEYS==3 and not redis.call('GET',KEYS[1]) and redis.call('PTTL',KEYS[3])<=0 then \
 redis.call('SET',KEYS[1],'(shared)'..ARGV[2]..','..ARGV[1],'PX',ARGV[2]) return 1 end
+redis.call('SET', KEYS[1], ARGV[1], redis.call('GET', KEYS[1]) and 'NX' or 'XX', 'PX', ARGV[2]) -- Fails on a replica.
 local n,token,ttl,new=#KEYS/3,ARGV[1],tonumber(ARGV[2]),{}
 local again=ARGV[3]=='again'
 local who=not again and ARGV[3]
@@ -300,6 +327,33 @@ for i,at in ipairs(new) do
   end
 end
 return 1",
+};
+
+/// Makes one reader's hold expire within the TTL. The key then expires with whichever reader stays longest.
+/// KEYS: the resources, and their readers. ARGV: token, TTL in ms. [`READ`] describes what is stored.
+pub(super) const SHORTEN_READER: Script = Script {
+    hash: "ea568db252d9b00d07a932f695da74ad6f43ed90",
+    text: "\
+local n, token, reply = #KEYS / 2, ARGV[1], 1
+for i = 1, n do
+  local key, readers = KEYS[i], KEYS[n + i]
+  local last, alone = string.match(redis.call('GET', key) or '', '^%(shared%)(%d+),?(%x*)$')
+  local ends = tonumber(alone == token and last or alone == '' and redis.call('ZSCORE', readers, token) or 0)
+  local now = last and last - redis.call('PTTL', key) or 0
+  if now >= ends then reply = 0
+  elseif now + ARGV[2] < ends then
+    ends = now + ARGV[2]
+    redis.call('PEXPIRE', key, last - now) -- After this first write, a server that is out of memory allows the others.
+    if alone == token then redis.call('SET', key, '(shared)' .. ends .. ',' .. token, 'PX', ARGV[2])
+    else
+      redis.call('ZADD', readers, ends, token)
+      last = tonumber(redis.call('ZREVRANGE', readers, 0, 0, 'WITHSCORES')[2])
+      redis.call('SET', key, '(shared)' .. last, 'PX', last - now)
+      redis.call('PEXPIRE', readers, last - now)
+    end
+  end
+end
+return reply",
 };
 
 /// KEYS: the resources, and their readers. ARGV: token. See [`READ`]. What others hold is left as it is.
@@ -461,6 +515,8 @@ mod tests {
             ACQUIRE_ONE,
             EXTEND,
             EXTEND_ONE,
+            SHORTEN,
+            SHORTEN_READER,
             RELEASE,
             RELEASE_ONE,
             REPLACE,

@@ -141,21 +141,25 @@ impl<R> LockRequest<R> {
         self
     }
 
-    /// The shortest time for which the lock keeps others out, counted from the start of the attempt that won
-    /// it. With it, one of many machines runs a job once a period, however short the job is and however their
-    /// clocks differ: choose a time that is longer than the clocks differ, and shorter than the period. The
-    /// default is none.
+    /// Sets the shortest time for which the lock excludes other clients, even if the work finishes sooner.
+    /// There is no minimum by default.
     ///
-    /// * Before it has passed, [`Lock::unlock`], the end of [`using`](LockRequest::using) and dropping the
-    ///   lock leave the keys to their TTL, and send nothing: they stay when the process has ended. `unlock`
-    ///   returns [`UnlockOutcome::Kept`](crate::UnlockOutcome::Kept). Later, all of them release the lock as
-    ///   usual.
-    /// * A request that is dropped before it has won leaves nothing behind, and a lock that is lost is lost.
-    /// * The keys' TTL is the longer of the request's and of what `min_hold` takes with clock drift. It may
-    ///   not be over [`max_ttl`](crate::RedlockBuilder::max_ttl). [`Lock::keep_alive`] extends the lock by
-    ///   the request's.
-    /// * Nothing shortens the life of a key: after a job that ends early, the lock stays for all of the TTL
-    ///   if that is longer, or for up to a TTL more when it has been extended.
+    /// Use this to run a scheduled job once per period on one of many machines. Without a minimum, a short
+    /// job could finish before a machine with a late clock starts, and that machine would run the job again.
+    /// Choose a time that is longer than the clock skew between your machines, and shorter than the period.
+    ///
+    /// The time counts from the start of the attempt that acquired the lock. If you unlock or drop the lock
+    /// before it has passed, the keys remain and expire when the minimum ends, even if the process exits.
+    /// [`Lock::unlock`] then returns [`UnlockOutcome::Kept`](crate::UnlockOutcome::Kept).
+    ///
+    /// * The drift allowance adds 1% to the minimum by default, so a minimum of 23 h 50 min lasts for 24 h 4
+    ///   min.
+    /// * The keys remain until their TTL expires instead if the process crashes, if the servers are
+    ///   unreachable when the work ends, or if a backend cannot [shorten](crate::LockBackend::shorten) keys.
+    /// * If the minimum is longer than the TTL, the keys are created with a TTL that covers it. That TTL must
+    ///   not exceed [`max_ttl`](crate::RedlockBuilder::max_ttl).
+    /// * The minimum does not apply to a call that is cancelled before it has acquired the lock, or to a lock
+    ///   that was lost.
     ///
     /// A `min_hold` over [`max_hold`](Self::max_hold) is
     /// [`InvalidRequest::MinHoldTooLong`](crate::InvalidRequest::MinHoldTooLong).

@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     error::{LostRound, reply::NodeReply},
-    round::{claim::Claim, nodes::Nodes, votes::Votes},
+    round::{annotation, claim::Claim, nodes::Nodes, votes::Votes},
     rules::{
         quorum::{LossReason, Tally},
         validity::Ttl,
@@ -70,6 +70,22 @@ pub(crate) async fn release(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> Result<bo
     let lost = votes.lost();
     nodes.telemetry().round(Verb::Release, &claim.token, Some(lost.reason), votes.tally());
     if lost.no_quorum_holds { Ok(false) } else { Err(lost) }
+}
+
+/// Makes the claim's keys expire once `remaining` has passed. Returns `false` if a quorum no longer held
+/// them.
+///
+/// The TTL includes the drift allowance, and a delayed request only makes the keys expire later, so they
+/// never expire early. A node that misses the request keeps its keys until their previous TTL expires.
+pub(crate) async fn shorten(nodes: &Arc<Nodes>, claim: &Arc<Claim>, remaining: Duration) -> bool {
+    let mut fan_out = nodes.shorten_all(claim, nodes.drift().ttl_for(remaining, claim.ledger.ttl()));
+    let mut votes = Votes::new(nodes);
+    let won = votes.collect(&mut fan_out, None, is_conclusive).await;
+    let failure = (!won).then(|| votes.tally().loss_reason());
+    nodes.telemetry().round(Verb::Shorten, &claim.token, failure, votes.tally());
+    // Writing the note again makes it expire together with the keys.
+    annotation::write(nodes, claim).await;
+    !votes.tally().no_quorum_holds()
 }
 
 /// Whether a lost round is conclusive for a holder, who has to know whether the lock is lost. The last reply

@@ -217,6 +217,16 @@ impl Nodes {
         self.ask(None, claim, Action::Extend(ttl, fence), timeout)
     }
 
+    /// Returns whether every node can make a key expire sooner.
+    pub(crate) fn can_shorten(&self) -> bool {
+        self.nodes.iter().all(|node| node.backend.can_shorten())
+    }
+
+    /// Makes the claim's keys expire within `ttl` on all nodes.
+    pub(crate) fn shorten_all(&self, claim: &Arc<Claim>, ttl: Ttl) -> FanOut {
+        self.ask(None, claim, Action::Shorten(ttl), self.timeout(claim.ledger.ttl())).run_on_drop()
+    }
+
     /// Replaces the token of `old` with the claim's on all nodes.
     pub(crate) fn replace_all(
         &self,
@@ -238,14 +248,14 @@ impl Nodes {
         self.ask(Some(nodes), claim, Action::Release, self.timeout(claim.ledger.ttl())).run_on_drop()
     }
 
-    /// A proposal for the nodes' counters: it has no say in what is a fencing token, but spares the second trip
-    /// in most rounds.
+    /// A proposal for the nodes' counters: it has no say in what is a fencing token, but spares the second
+    /// trip in most rounds.
     pub(crate) fn fence_proposal(&self) -> u64 {
         u64::try_from(self.runtime().unix_time().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Runs a task that [`Redlock::idle`](crate::Redlock::idle) waits for. It takes its first step here, where
-    /// the runtime can do that.
+    /// Runs a task that [`Redlock::idle`](crate::Redlock::idle) waits for. It takes its first step here,
+    /// where the runtime can do that.
     pub(crate) fn run_in_background(&self, task: impl Future<Output = ()> + Send + 'static) {
         let background = self.settings.background.clone();
         self.runtime().spawn_eagerly(Box::pin(async move {

@@ -14,7 +14,7 @@ use std::{
 use crate::{
     backend::{
         Acquire, AcquireFenced, AcquireReply, BackendError, BackendErrorKind, Extend, FencedReply, Raise,
-        Release, ReleaseReply, Replace,
+        Release, ReleaseReply, Replace, Shorten,
     },
     error::reply::{NodeOutcome, NodeReply},
     round::{
@@ -45,6 +45,8 @@ pub(crate) enum Action {
     PutBack(Ttl, Option<NonZeroU64>),
     /// Extends them, and raises the counters of a lock with a fencing token.
     Extend(Ttl, Option<NonZeroU64>),
+    /// Makes the keys expire within this TTL.
+    Shorten(Ttl),
     /// Raises the counters.
     Raise(NonZeroU64),
     /// Replaces the token of another claim with the claim's.
@@ -59,6 +61,7 @@ impl Request {
         match self.action {
             Action::Acquire(..) | Action::PutBack(..) => Verb::Acquire,
             Action::Extend(..) => Verb::Extend,
+            Action::Shorten(_) => Verb::Shorten,
             Action::Raise(_) => Verb::Raise,
             Action::Replace(..) => Verb::Replace,
             Action::Release | Action::ReleaseAgain => Verb::Release,
@@ -87,7 +90,8 @@ impl Request {
         };
         match action {
             Action::Acquire(ttl, proposal) => acquire(ttl, *proposal),
-            // A node without the key grants it anew; its counter must reach at least this lock's fencing token.
+            // A node without the key grants it anew; its counter must reach at least this lock's fencing
+            // token.
             Action::PutBack(ttl, fence) => acquire(ttl, fence.map(NonZeroU64::get)),
             Action::Extend(ttl, fence) => {
                 let extend = Extend::new(resources, token, ttl.get(), *timeout);
@@ -98,6 +102,10 @@ impl Request {
                     }
                     None => InFlight::Write(backend.extend(extend)),
                 }
+            }
+            Action::Shorten(ttl) => {
+                let shorten = Shorten::new(resources, token, ttl.get(), *timeout);
+                InFlight::Write(backend.shorten(Shorten { caller_enforces_timeout, shared, ..shorten }))
             }
             Action::Raise(to) => {
                 let raise = Raise::new(resources, token, *to, counter_ttl, *timeout);
@@ -122,8 +130,8 @@ impl Request {
         }
     }
 
-    /// Tells the ledger that the request goes to one of the nodes. When it does not, returns what stands for the
-    /// reply: [`Pending`](NodeOutcome::Pending) when the lock has ended.
+    /// Tells the ledger that the request goes to one of the nodes. When it does not, returns what stands for
+    /// the reply: [`Pending`](NodeOutcome::Pending) when the lock has ended.
     fn begin(&self, node: &Node, nodes: &[Arc<Node>]) -> Result<(), NodeOutcome> {
         let (ledger, position) = (&self.claim.ledger, node.position);
         match &self.action {
@@ -143,19 +151,23 @@ impl Request {
             Action::PutBack(..) if !ledger.begin_rewrite(position) => return Err(NodeOutcome::Pending),
             Action::Release if !ledger.begin_removal(position) => return Err(NodeOutcome::NotHeld),
             Action::PutBack(..) | Action::Release => {}
-            Action::Extend(..) | Action::Raise(_) | Action::ReleaseAgain => {}
+            Action::Extend(..) | Action::Shorten(_) | Action::Raise(_) | Action::ReleaseAgain => {}
         }
         Ok(())
     }
 
-    /// Whether it may be sent once more, after its connection has ended. The first one may have been executed:
-    /// each is idempotent in the token, but keys must not be written behind their release.
+    /// Whether it may be sent once more, after its connection has ended. The first one may have been
+    /// executed: each is idempotent in the token, but keys must not be written behind their release.
     fn may_repeat(&self, node: usize) -> bool {
         match self.action {
             Action::Acquire(..) | Action::PutBack(..) | Action::Replace(..) => {
                 self.claim.ledger.repeat_write(node)
             }
-            Action::Extend(..) | Action::Raise(_) | Action::Release | Action::ReleaseAgain => true,
+            Action::Extend(..)
+            | Action::Shorten(_)
+            | Action::Raise(_)
+            | Action::Release
+            | Action::ReleaseAgain => true,
         }
     }
 
@@ -175,7 +187,7 @@ impl Request {
                 false
             }
             Action::Release => ledger.finish_removal(node, outcome),
-            Action::ReleaseAgain => false,
+            Action::Shorten(_) | Action::ReleaseAgain => false,
         }
     }
 }

@@ -52,7 +52,7 @@ impl Takeover {
             votes: Votes::new(nodes),
             verb: Verb::Replace,
             fence: fence.map_or(Fence::None, Fence::Won),
-            bounds: Bounds { timeout, give_up: None, last_from: None },
+            bounds: Bounds { timeout, give_up: None, last_from: None, after_split_vote: false },
             settled: false,
         };
         Self { old, round, ttl, timeout, fence }

@@ -32,6 +32,8 @@ pub(crate) struct Votes {
     admits: bool,
     /// The clock at the last replies, if there is a deadline.
     read: Option<Instant>,
+    /// The clock at the last grant or refusal, if there is a deadline.
+    last_vote: Option<Instant>,
 }
 
 impl Votes {
@@ -43,6 +45,7 @@ impl Votes {
             yields_early: false,
             admits: false,
             read: None,
+            last_vote: None,
         }
     }
 
@@ -57,9 +60,9 @@ impl Votes {
         self.yields_early = yes;
     }
 
-    /// Returns whether the round is won. For one that is lost, it waits until the replies are `enough`. A grant
-    /// that arrives at the deadline or later does not count, and ends the round: the clock is read again for
-    /// every reply, and never before it.
+    /// Returns whether the round is won. For one that is lost, it waits until the replies are `enough`. A
+    /// grant that arrives at the deadline or later does not count, and ends the round: the clock is read
+    /// again for every reply, and never before it.
     pub(crate) async fn collect(
         &mut self,
         fan_out: &mut FanOut,
@@ -81,8 +84,8 @@ impl Votes {
         self.tally.decision() == Decision::Won
     }
 
-    /// Counts the votes of the replies that have come, if any. Returns whether another one can count: not when
-    /// none are left, or the deadline has passed. The next one wakes the task.
+    /// Counts the votes of the replies that have come, if any. Returns whether another one can count: not
+    /// when none are left, or the deadline has passed. The next one wakes the task.
     pub(super) fn receive(
         &mut self,
         fan_out: &mut FanOut,
@@ -97,6 +100,9 @@ impl Votes {
         self.read = deadline.map(|_| self.nodes.now());
         let late = self.read.zip(deadline).is_some_and(|(now, deadline)| now >= deadline);
         for reply in counted..self.replies.len() {
+            if let NodeOutcome::Granted | NodeOutcome::Refused = self.replies[reply].outcome {
+                self.last_vote = self.read;
+            }
             if let NodeOutcome::Granted = self.replies[reply].outcome {
                 let outcome = if late { NodeOutcome::Late } else { self.vote_of_a_grant(reply) };
                 if !matches!(outcome, NodeOutcome::Granted) {
@@ -154,6 +160,7 @@ impl Votes {
             no_quorum_holds: self.tally.no_quorum_holds(),
             is_certain: self.tally.is_certain(),
             was_left: false,
+            last_vote: self.last_vote,
             attempts: 1,
             replies: self.take_replies(),
         }
@@ -189,8 +196,8 @@ impl Votes {
         self.one_vote_for_each_server(reply, server.as_deref().and_then(|server| server.id.as_ref()))
     }
 
-    /// Of the nodes that lead to one server, the first to grant has its vote: with two votes, a majority of nodes
-    /// could be a minority of servers.
+    /// Of the nodes that lead to one server, the first to grant has its vote: with two votes, a majority of
+    /// nodes could be a minority of servers.
     fn one_vote_for_each_server(&self, reply: usize, id: Option<&Arc<str>>) -> NodeOutcome {
         let Some(id) = id else { return NodeOutcome::Granted };
         let has_voted = |other: &&NodeReply| {

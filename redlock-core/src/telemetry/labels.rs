@@ -18,6 +18,7 @@ pub(crate) enum Verb {
     Raise,
     Replace,
     Release,
+    Shorten,
 }
 
 impl Label for Verb {
@@ -28,6 +29,7 @@ impl Label for Verb {
             Self::Raise => "raise",
             Self::Replace => "replace",
             Self::Release => "release",
+            Self::Shorten => "shorten",
         }
     }
 }

@@ -60,8 +60,8 @@ impl Metrics {
         }
     }
 
-    /// Describes all of them, and shows them at zero: an alert on the increase of a counter would miss the first
-    /// one of a new series.
+    /// Describes all of them, and shows them at zero: an alert on the increase of a counter would miss the
+    /// first one of a new series.
     pub(super) fn built(&self) {
         describe();
         for family in
@@ -143,7 +143,7 @@ impl Hold {
 #[derive(Debug)]
 struct NodeSeries {
     /// By verb.
-    requests: [Family; 5],
+    requests: [Family; VERBS.len()],
     request_duration: Key,
     pending: PendingReleases,
     health: Part,
@@ -220,7 +220,8 @@ fn describe() {
 }
 
 /// In the order of their numbers.
-const VERBS: [Verb; 5] = [Verb::Acquire, Verb::Extend, Verb::Raise, Verb::Replace, Verb::Release];
+const VERBS: [Verb; 6] =
+    [Verb::Acquire, Verb::Extend, Verb::Raise, Verb::Replace, Verb::Release, Verb::Shorten];
 const LOCK_OUTCOMES: [&str; 6] = ["granted", "contended", "no_quorum", "rejected", "invalid", "cancelled"];
 const UNLOCK_OUTCOMES: [&str; 7] =
     ["released", "kept", "not_held", "no_quorum", "rejected", "cancelled", "dropped"];

@@ -4,17 +4,17 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    backend::inspect::HolderPrefix,
-    error::{LostRound, reply::NodeOutcome},
+    error::LostRound,
     queue::{GRACE, View},
     round::Bounds,
     rules::{
-        quorum::{LossReason, quorum},
+        quorum::LossReason,
         retry::{Delays, MIN_DELAY, RetryPolicy, USUAL_DELAY, USUAL_JITTER},
         rivals::Holder,
         validity::MAX_TTL,
     },
     settings::MIN_TIMEOUT,
+    waiting::split_vote::SplitVotes,
 };
 
 /// The attempts of one call. Each delay that passes uses up a retry, whether a round follows or the call goes
@@ -42,10 +42,7 @@ pub(crate) struct Attempts<'a> {
 struct Past {
     /// The longest one that did not end with a timeout.
     longest: Option<Duration>,
-    /// Who had the keys at the last refusal.
-    holders: Vec<HolderPrefix>,
-    /// How many were made only to break a tie.
-    draws: u32,
+    split_votes: SplitVotes,
     /// The last one that shows why there is no lock. Silence does not if the round was cut short, nor does a
     /// round that breaks a tie, as it waits for no silent node.
     shown: Option<LostRound>,
@@ -58,8 +55,9 @@ pub(crate) enum Next {
     Now,
     /// Another one as soon as the names may be free, and at the end of the delay in any case.
     WhenFree(Holder),
-    /// Another one within so many trips: no delay is left, but calls have only kept each other out.
-    Draw(u32),
+    /// No retry delay is left, but the vote was split. Another round follows after a random delay of up to
+    /// this time.
+    RetrySplitVote(Duration),
     Never,
 }
 
@@ -89,9 +87,15 @@ impl<'a> Attempts<'a> {
         let latest = |give_up: Instant| give_up.checked_sub(self.last_round() + MIN_DELAY).unwrap_or(now);
         let no_delay_from = if self.delays.are_over() { Some(now) } else { self.give_up.map(latest) };
         // A round that breaks a tie is never the last: the one before has waited for the silent nodes.
-        let last_from = no_delay_from.filter(|_| self.past.draws == 0).map(|from| from.max(self.due));
+        let after_split_vote = self.past.split_votes.is_resolving();
+        let last_from = no_delay_from.filter(|_| !after_split_vote).map(|from| from.max(self.due));
         let last_from = if self.retry.allows_attempt_after(self.made) { last_from } else { Some(now) };
-        Bounds { timeout: self.left(now).max(least).min(self.node_timeout), give_up: self.give_up, last_from }
+        Bounds {
+            timeout: self.left(now).max(least).min(self.node_timeout),
+            give_up: self.give_up,
+            last_from,
+            after_split_vote,
+        }
     }
 
     /// What follows a round that began at `begun`, and is lost at `now`.
@@ -104,20 +108,27 @@ impl<'a> Attempts<'a> {
             self.learn(now - begun);
         }
         let was_cut = lost.reason == LossReason::NoQuorum && self.left(begun) < self.node_timeout;
-        if self.past.draws == 0 && !was_cut {
+        let holder = self.past.split_votes.record(lost, begun, now, self.node_timeout);
+        let names_new_holder = lost.reason == LossReason::Refused && holder == Holder::Somebody;
+        if !was_cut && (!self.past.split_votes.is_resolving() || names_new_holder) {
             self.past.shown = Some(lost.clone());
         }
-        let holder = self.holder(lost);
         if !may_retry {
             Next::Never
         } else if lost.reason != LossReason::Rejected && self.has_delay(now, draw) {
             Next::WhenFree(holder)
-        } else if holder == Holder::Nobody && self.past.draws < MOST_DRAWS {
-            self.past.draws += 1;
-            Next::Draw(2 << self.past.draws)
         } else {
-            Next::Never
+            let round_trip = lost.last_vote.unwrap_or(now).saturating_duration_since(begun);
+            self.past
+                .split_votes
+                .next_retry(round_trip, self.node_timeout)
+                .map_or(Next::Never, Next::RetrySplitVote)
         }
+    }
+
+    /// Returns whether any round has found a client that holds the lock.
+    pub(crate) fn found_holder(&self) -> bool {
+        self.past.split_votes.found_holder()
     }
 
     /// Decides by what the call sees of its line. One that is behind others when no delay is left asks once.
@@ -173,25 +184,6 @@ impl<'a> Attempts<'a> {
         LostRound { attempts: self.made, ..self.past.shown.take().unwrap_or(last) }
     }
 
-    /// A holder has a majority, or is still there at the next round. A call that has lost has another token
-    /// then.
-    fn holder(&mut self, lost: &LostRound) -> Holder {
-        let refused = lost.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
-        let holders: Option<Vec<_>> = refused.map(|reply| reply.holder).collect();
-        let Some(holders) = holders.filter(|_| lost.reason == LossReason::Refused) else {
-            return Holder::Somebody;
-        };
-        let keys = |holder| holders.iter().filter(|other| *other == holder).count();
-        let has_majority = holders.iter().any(|holder| keys(holder) >= quorum(lost.replies.len()));
-        let stays = holders.iter().any(|holder| self.past.holders.contains(holder));
-        self.past.holders = holders;
-        match (stays, has_majority) {
-            (true, _) if !self.past.holders.iter().any(|holder| holder.is_shared()) => Holder::Same,
-            (false, false) => Holder::Nobody,
-            _ => Holder::Somebody,
-        }
-    }
-
     /// The time reserved for the last round: it may take one and a half times as long as those before.
     fn last_round(&self) -> Duration {
         let needed = |took: Duration| took.saturating_add(took / 2).max(MIN_TIMEOUT);
@@ -201,15 +193,16 @@ impl<'a> Attempts<'a> {
 
 type Draw<'a> = &'a dyn Fn(Duration) -> Duration;
 
-/// How often a call tries again whose last round ended in a tie.
-const MOST_DRAWS: u32 = 5;
-
 #[cfg(test)]
 mod tests {
     use std::sync::LazyLock;
 
     use super::{Holder::*, Next::*, *};
-    use crate::{error::reply::NodeReply, rules::retry::Delay};
+    use crate::{
+        backend::inspect::HolderPrefix,
+        error::reply::{NodeOutcome, NodeReply},
+        rules::retry::Delay,
+    };
 
     #[allow(clippy::disallowed_methods)]
     fn at(millis: u64) -> Instant {
@@ -248,7 +241,8 @@ mod tests {
             (0, "left aa.", &[Now, Never][..]),
             (0, "silent", &[Never]),
             (1, "silent rejected", &[WhenFree(Somebody), Never]),
-            (0, ".ab .cd .ef .gh .ij .kl", &[Draw(4), Draw(8), Draw(16), Draw(32), Draw(64), Never]),
+            (0, ".ab .cd .ef .gh .ij .kl", &[40, 80, 160, 320, 640, 640].map(ms).map(RetrySplitVote)),
+            (0, ".ab .ab aa.", &[RetrySplitVote(ms(40)), RetrySplitVote(ms(80)), Never]),
             (1, "a.. b.. b.. cc. c?.", &[Nobody, Nobody, Same, Somebody, Somebody].map(WhenFree)),
             (1, "aab.. ccc..", &[Nobody, Somebody].map(WhenFree)),
         ] {

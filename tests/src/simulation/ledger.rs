@@ -89,7 +89,7 @@ impl Ledger {
             Verb::Acquire(_) | Verb::AcquireFenced { .. } | Verb::Replace(..) => {
                 claim.entries.entry(request.node).or_default().acquired = now;
             }
-            Verb::Extend(_) | Verb::Raise { .. } | Verb::Annotate(_) => {}
+            Verb::Extend(_) | Verb::Shorten(_) | Verb::Raise { .. } | Verb::Annotate(_) => {}
             Verb::Release => claim.entries.entry(request.node).or_default().released |= executed,
         }
     }

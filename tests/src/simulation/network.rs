@@ -14,7 +14,7 @@ use std::{
 use rand::RngExt;
 use redlock_core::{
     Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, BoxFuture, Extend, FencedReply,
-    LockBackend, MemoryBackend, Raise, Release, ReleaseReply, Replace, Resources, Runtime, Token,
+    LockBackend, MemoryBackend, Raise, Release, ReleaseReply, Replace, Resources, Runtime, Shorten, Token,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -60,6 +60,8 @@ struct Link {
     /// The cuts of both directions, counted because they may overlap.
     requests_cut: Arc<Cut>,
     replies_cut: Arc<Cut>,
+    /// The time that every message needs in each direction, before jitter.
+    distance: Duration,
 }
 
 /// Lets no message pass while it is cut. Not tokio's `watch`, as the seed does not decide its wake-up order.
@@ -99,6 +101,7 @@ pub(super) enum Verb {
         counter_ttl: Option<Duration>,
     },
     Extend(Duration),
+    Shorten(Duration),
     /// With a TTL, an extension.
     Raise {
         fence: NonZeroU64,
@@ -154,6 +157,11 @@ impl Network {
     /// A client's connection to a node.
     pub(super) fn wire(&self, process: SimRuntime, client: usize, node: usize) -> Wire {
         Wire { network: self.clone(), process, client, node, name: format!("node {node}") }
+    }
+
+    /// Sets the time that every message between a client and a node needs in each direction.
+    pub(super) fn set_distance(&self, client: usize, node: usize, one_way: Duration) {
+        self.state().link(client, node).distance = one_way;
     }
 
     /// Cuts or mends one direction of a link. Cuts are counted.
@@ -245,7 +253,7 @@ impl Network {
         let (client, node) = (message.request.client, message.request.node);
         let mut state = self.state();
         message.sent = now;
-        message.due = now + state.latency();
+        message.due = now + state.latency(client, node);
         if state.strikes(Fault::Delay, 0.01) {
             message.due += state.dice.of(Fault::Delay).random_range(Duration::from_millis(10)..LONG);
         }
@@ -330,7 +338,7 @@ impl Network {
             if lost {
                 state.link(client, node).connection = None;
             }
-            (state.latency(), lost, again, state.link(client, node).replies_cut.clone())
+            (state.latency(client, node), lost, again, state.link(client, node).replies_cut.clone())
         };
         runtime.sleep(latency).await;
         if again {
@@ -368,6 +376,7 @@ impl State {
             connection: None,
             requests_cut: Arc::default(),
             replies_cut: Arc::default(),
+            distance: Duration::ZERO,
         })
     }
 
@@ -380,8 +389,8 @@ impl State {
         strikes
     }
 
-    fn latency(&mut self) -> Duration {
-        Duration::from_micros(self.dice.latency.random_range(50..2_000))
+    fn latency(&mut self, client: usize, node: usize) -> Duration {
+        self.link(client, node).distance + Duration::from_micros(self.dice.latency.random_range(50..2_000))
     }
 }
 
@@ -391,11 +400,12 @@ async fn run(node: &MemoryBackend, request: &Request) -> Answer {
     match &request.verb {
         Verb::Acquire(ttl) => {
             let mut acquire = Acquire::new(resources, token, *ttl, Duration::MAX);
-            acquire.shared = shared;
+            (acquire.shared, acquire.names_holder) = (shared, true);
             node.acquire(acquire).await.map(Reply::Acquired)
         }
         Verb::AcquireFenced { ttl, proposal, counter_ttl } => {
-            let acquire = Acquire::new(resources, token, *ttl, Duration::MAX);
+            let mut acquire = Acquire::new(resources, token, *ttl, Duration::MAX);
+            acquire.names_holder = true;
             let request = AcquireFenced::new(acquire, *proposal, *counter_ttl);
             node.acquire_fenced(request).await.map(Reply::Fenced)
         }
@@ -413,6 +423,11 @@ async fn run(node: &MemoryBackend, request: &Request) -> Answer {
             let mut extend = Extend::new(resources, token, *ttl, Duration::MAX);
             extend.shared = shared;
             node.extend(extend).await.map(Reply::Acquired)
+        }
+        Verb::Shorten(ttl) => {
+            let mut shorten = Shorten::new(resources, token, *ttl, Duration::MAX);
+            shorten.shared = shared;
+            node.shorten(shorten).await.map(Reply::Acquired)
         }
         Verb::Replace(old, ttl) => {
             let mut replace = Replace::new(resources, old, token, *ttl, Duration::MAX);

@@ -93,6 +93,7 @@ fn describe(request: &Request) -> String {
         Verb::Extend(ttl) => ("extend", Some(ttl)),
         Verb::Raise { ttl, .. } => ("raise", ttl.as_ref()),
         Verb::Replace(_, ttl) => ("replace", Some(ttl)),
+        Verb::Shorten(ttl) => ("shorten", Some(ttl)),
         Verb::Release => ("release", None),
         Verb::Annotate(Some(_)) => ("note", None),
         Verb::Annotate(None) => ("remove note", None),

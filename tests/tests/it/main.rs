@@ -70,6 +70,7 @@ mod servers {
     mod one_server;
     pub(crate) mod ordering;
     mod queue;
+    mod replicas;
     mod restart_guard;
     mod sent;
     mod sentinel;
@@ -110,6 +111,7 @@ mod sim {
     pub(crate) mod restart_guard;
     mod rivals;
     mod sharing;
+    mod split_votes;
     mod turns;
     mod using;
     mod waiting;

@@ -5,7 +5,7 @@ use std::{fmt, future::pending, sync::Arc, time::Duration};
 use redlock_core::{
     Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, BackendErrorKind, Extend, FencedReply,
     HoldBack, Inspect, KeyState, LockBackend, Raise, Release, ReleaseReply, Replace, Resources, Runtime as _,
-    ServerInfo, Token, Watch, async_trait,
+    ServerInfo, Shorten, Token, Watch, async_trait,
 };
 
 use super::{Network, Reply, Request, Verb};
@@ -64,6 +64,15 @@ impl LockBackend for Wire {
         self.ask(verb, request.resources, request.token, request.shared, request.timeout).await?.reply()
     }
 
+    fn can_shorten(&self) -> bool {
+        true
+    }
+
+    async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
+        let verb = Verb::Shorten(request.ttl);
+        self.ask(verb, request.resources, request.token, request.shared, request.timeout).await?.reply()
+    }
+
     fn can_fence(&self) -> bool {
         true
     }
@@ -97,7 +106,7 @@ impl LockBackend for Wire {
 
     /// Without faults, as no lock depends on it.
     async fn hold_back(&self, request: HoldBack<'_>) -> Result<(), BackendError> {
-        let latency = self.network.state().latency();
+        let latency = self.network.state().latency(self.client, self.node);
         self.process.sleep(latency).await;
         self.network.0.nodes[self.node].hold_back(request).await
     }
@@ -113,7 +122,7 @@ impl LockBackend for Wire {
 
     /// Without faults, as nothing depends on it.
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
-        let latency = self.network.state().latency();
+        let latency = self.network.state().latency(self.client, self.node);
         self.process.sleep(latency).await;
         self.network.0.nodes[self.node].inspect(request).await
     }
@@ -125,7 +134,7 @@ impl LockBackend for Wire {
             let mut state = self.network.state();
             let is_lost = state.strikes(Fault::LoseReply, 0.1);
             let is_wrong = state.strikes(Fault::Duplicate, 0.1);
-            (is_lost, is_wrong, state.latency())
+            (is_lost, is_wrong, state.latency(self.client, self.node))
         };
         if self.network.state().strikes(Fault::Delay, 0.1) {
             latency *= 100;

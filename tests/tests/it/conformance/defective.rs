@@ -12,7 +12,7 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use redlock_core::{
     Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, Extend, FencedReply, HoldBack, Inspect,
     KeyState, LockBackend, MemoryBackend, Raise, Release, ReleaseReply, Replace, Resources, Runtime as _,
-    ServerInfo, Token, Watch,
+    ServerInfo, Shorten, Token, Watch,
 };
 use redlock_tests::{harness::Harness, sim_runtime::SimRuntime};
 
@@ -36,6 +36,7 @@ pub(super) enum Verb {
     Any,
     Acquire,
     Extend,
+    Shorten,
     Replace,
     Release,
     AcquireFenced,
@@ -193,6 +194,11 @@ impl Defective {
                 extend.shared = shared;
                 self.node.extend(extend).await?.into()
             }
+            Verb::Shorten => {
+                let mut shorten = Shorten::new(names, token, ttl, timeout);
+                shorten.shared = shared;
+                self.node.shorten(shorten).await?.into()
+            }
             Verb::Replace => {
                 let mut replace = Replace::new(names, token, &ask.new, ttl, timeout);
                 replace.shared = shared;
@@ -294,6 +300,7 @@ impl LockBackend for Defective {
     requests! { it;
         acquire: Acquire => AcquireReply { token: it.token.clone(), ttl: it.ttl, shared: it.shared };
         extend: Extend => AcquireReply { token: it.token.clone(), ttl: it.ttl, shared: it.shared };
+        shorten: Shorten => AcquireReply { token: it.token.clone(), ttl: it.ttl, shared: it.shared };
         replace: Replace => AcquireReply {
             token: it.old.clone(), new: it.new.clone(), ttl: it.ttl, shared: it.shared
         };
@@ -311,6 +318,10 @@ impl LockBackend for Defective {
         annotate: Annotate => () { token: it.token.clone(), note: it.note.map(ToOwned::to_owned) };
         inspect: Inspect => Vec<KeyState> { notes: it.notes };
         watch: Watch => () { shared: it.shared };
+    }
+
+    fn can_shorten(&self) -> bool {
+        true
     }
 
     fn can_fence(&self) -> bool {

@@ -416,6 +416,15 @@ defects! { |it, ask|
     }
     Raise "goes beyond the highest" Instead { (ask.number > HIGHEST).then(|| counter(ask.number)) }
 
+    [shortened_keys_expire_on_time: ShorteningIsNeverEarly]
+    Shorten "shortens too much" First { ask.ttl /= 2 }
+    Shorten "does not shorten" Instead { Some(yes()) }
+    Shorten "also lengthens" First { renew(it, ask) }
+    [shortening_needs_the_token: ShorteningIsNeverEarly]
+    Shorten "shortens the keys of any token" First { it.set_ttl(&ask.names, ask.ttl) }
+    [shortening_affects_only_one_reader: ShorteningIsNeverEarly]
+    Shorten "shortens the key of all readers" Instead { it.set_ttl(&ask.names, ask.ttl); Some(yes()) }
+
     [a_note_is_shown_while_its_token_holds_the_key: NoteChangesNoLock]
     Annotate "does nothing" Instead { Some(yes()) }
     Annotate "keeps the first note" Instead { keep_the_first_note(it, ask) }

@@ -8,7 +8,7 @@ use redlock_core::{
 use redlock_tests::harness::{Between, Harness, attempts, ms, s};
 
 #[test]
-fn a_tie_is_contended_after_a_second_look_and_leaves_no_key() {
+fn token_that_stays_on_half_of_the_nodes_is_contended_and_the_call_leaves_no_key() {
     for (nodes, taken) in [(2, vec![1]), (4, vec![2, 3])] {
         Harness::new(nodes).test(async |harness| {
             for node in &taken {
@@ -16,7 +16,7 @@ fn a_tie_is_contended_after_a_second_look_and_leaves_no_key() {
             }
             let (error, took) = harness.timed(harness.redlock().lock("x", s(10)).retry_count(0)).await;
             assert!(matches!(error, Err(Error::Contended(_))), "{error:?}");
-            assert!(took < ms(2), "{took:?}");
+            assert!((ms(500)..s(1)).contains(&took), "the token must stay for a node timeout: {took:?}");
             for (node, value) in harness.values("x").into_iter().enumerate() {
                 assert_eq!(value.as_deref(), taken.contains(&node).then_some("other"), "node {node}");
             }

@@ -37,7 +37,8 @@ fn limit_counts_attempts_after_a_split_vote() {
         harness.nodes[0].set("x", "first rival", s(60));
         harness.nodes[1].set("x", "second rival", s(60));
         let request = || harness.redlock().try_lock("x", s(10));
-        assert_eq!(attempts(&request().await.unwrap_err()), 2);
+        assert!(attempts(&request().await.unwrap_err()) > 3);
+        assert_eq!(attempts(&request().max_attempts(3).await.unwrap_err()), 3);
         assert_eq!(attempts(&request().max_attempts(1).await.unwrap_err()), 1);
     });
 }

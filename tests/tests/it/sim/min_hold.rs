@@ -9,7 +9,7 @@ use std::{
 use futures_util::FutureExt as _;
 use redlock_core::{Error, InvalidRequest, LockRequest, Redlock, Runtime, UnlockOutcome};
 use redlock_tests::{
-    harness::{Harness, attempts, ms, s},
+    harness::{Harness, Plain, attempts, ms, s},
     sim_runtime::SimRuntime,
 };
 
@@ -60,12 +60,10 @@ const ENDS: [(&str, End); 5] = [
     ("unlocked", |_, _, redlock| {
         Box::pin(async move {
             let lock = job(&redlock).await.unwrap();
-            let remaining = lock.remaining();
             let UnlockOutcome::Kept { remaining: kept, .. } = lock.unlock().await.unwrap() else {
                 panic!("it is released")
             };
-            assert_eq!(kept, remaining);
-            assert!((MIN_HOLD..MIN_HOLD + ms(3)).contains(&kept), "{kept:?}");
+            assert_eq!(kept, MIN_HOLD);
         })
     }),
     ("dropped", |_, _, redlock| Box::pin(async move { drop(job(&redlock).await.unwrap()) })),
@@ -105,7 +103,7 @@ fn nobody_gets_the_lock_of_a_job_that_is_done_before_its_time_and_somebody_does_
                 let sent = harness.requests();
                 harness.sleep(100).await;
                 assert_eq!(harness.requests(), sent, "{name}: nothing is sent after the end");
-                assert!(sent[0] == 1 || name == "a guard is dropped", "{name}: {sent:?}");
+                assert!(sent[0] == 2 || name == "a guard is dropped", "{name}: {sent:?}");
                 let after = free_again(harness, start).await;
                 assert_just_after(after, MIN_HOLD);
             });
@@ -376,5 +374,66 @@ fn a_shortest_hold_that_is_too_long_is_refused_before_anything_is_sent() {
         parts.max_hold = Some(s(1));
         assert!(is_too_long(harness.redlock().from_parts(&parts).await.unwrap_err()));
         assert_eq!(harness.requests(), [1, 1, 1]);
+    });
+}
+
+/// Runs a job of this length under `request`, and returns when its keys expire, counted from its start.
+async fn expiry_after_job(harness: &Harness, request: LockRequest, job: Duration) -> Duration {
+    let (start, work) = (harness.now(), harness.runtime.sleep(job));
+    request.using(|_| work).await.unwrap();
+    let last = harness.nodes.iter().filter_map(|node| node.ttl("x")).max();
+    harness.now() - start + last.unwrap_or_default()
+}
+
+#[test]
+#[allow(clippy::print_stdout, reason = "`--nocapture` shows the table")]
+fn keys_expire_at_the_end_of_the_minimum_for_every_job_duration_and_ttl() {
+    let min_hold = s(50);
+    for (ttl, shared) in [(s(5), false), (s(30), false), (s(30), true), (s(300), false)] {
+        for job in (0..50).step_by(5).chain([48, 49]).map(s) {
+            Harness::new(3).test(async |harness| {
+                let request = harness.redlock().lock("x", ttl).min_hold(min_hold);
+                let request = if shared { request.shared() } else { request };
+                let expiry = expiry_after_job(harness, request, job).await;
+                println!("TTL {ttl:?}, shared: {shared}, job {job:?}: the keys expire after {expiry:?}");
+                let drift_allowance = (min_hold - job) / 99 + ms(4);
+                assert!(
+                    (min_hold..=min_hold + drift_allowance).contains(&expiry),
+                    "{ttl:?}, {job:?}: {expiry:?}"
+                );
+            });
+        }
+    }
+}
+
+#[test]
+fn backend_that_cannot_shorten_keeps_the_keys_for_their_ttl() {
+    Harness::new(3).test(async |harness| {
+        let request = harness.redlock_over(Plain).lock("x", s(30)).min_hold(MIN_HOLD);
+        assert_eq!(expiry_after_job(harness, request, s(1)).await, s(30));
+        assert_eq!(harness.requests(), [1, 1, 1]);
+    });
+}
+
+#[test]
+fn dropped_lock_is_not_shortened_until_its_last_lease_is_dropped() {
+    for (lease_lasts, free_after) in [(s(5), MIN_HOLD), (s(20), s(20))] {
+        Harness::new(3).test(async |harness| {
+            let start = harness.now();
+            let lease = harness.redlock().lock("x", s(30)).min_hold(MIN_HOLD).await.unwrap().lease();
+            harness.runtime.sleep(lease_lasts).await;
+            assert_eq!(harness.nodes[0].ttl("x"), Some(s(30) - lease_lasts));
+            drop(lease);
+            assert_just_after(free_again(harness, start).await, free_after);
+        });
+    }
+}
+
+#[test]
+fn unlock_before_the_minimum_reports_keys_that_are_gone() {
+    Harness::new(3).test(async |harness| {
+        let lock = job(&harness.redlock()).await.unwrap();
+        harness.nodes[..2].iter().for_each(|node| node.clear());
+        assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld);
     });
 }

@@ -53,7 +53,10 @@ fn a_round_that_a_silent_node_decides_ends_with_the_node_timeout() {
         let error = error.unwrap_err();
         assert!(matches!(error, Error::Contended(_)), "{error}");
         assert_eq!(answers(&error), "xrg");
-        assert!((ms(500)..ms(503)).contains(&took), "a twentieth of the TTL, and another attempt: {took:?}");
+        assert!(
+            (ms(1_000)..ms(1_500)).contains(&took),
+            "one node timeout for the silent node, and one to rule out a split vote: {took:?}"
+        );
         assert_eq!(harness.nodes[2].get("x"), None);
         assert_eq!(harness.nodes[1].get("x").as_deref(), Some("other"));
     });

@@ -1,0 +1,107 @@
+//! Tells a lock that is held from a split vote, and decides when to retry after a split vote.
+//!
+//! In a split vote, competing clients each get a minority of the nodes, so nobody holds the lock. If all of
+//! them gave up, a scheduled job would run nowhere. A call therefore continues, even without retries, until
+//! it either acquires the lock or finds a holder. There are two kinds of evidence for a holder:
+//!
+//! * One token is on a majority of the nodes.
+//! * One token has stayed on a node for a whole node timeout. A failed attempt removes its keys by then, so
+//!   the token belongs to a holder whose other keys are on nodes that we cannot reach.
+//!
+//! Seeing the same token twice is not enough, because a distant client needs many of our round trips for one
+//! attempt.
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    backend::inspect::HolderPrefix,
+    error::{LostRound, reply::NodeOutcome},
+    rules::{
+        quorum::{LossReason, quorum},
+        rivals::Holder,
+    },
+};
+
+/// What one call has learned about the clients that compete with it.
+#[derive(Default)]
+pub(super) struct SplitVotes {
+    /// The tokens that refused the last attempt, each with the time since when it has been seen.
+    tokens: Vec<(HolderPrefix, Instant)>,
+    /// Whether the last attempt was a split vote.
+    is_split: bool,
+    /// Whether any attempt has found a holder.
+    found_holder: bool,
+    /// How many attempts were made only to resolve a split vote.
+    retries: u32,
+}
+
+impl SplitVotes {
+    /// Records a failed attempt that ran from `begun` to `now`, and returns its result for the backoff
+    /// policy.
+    pub(super) fn record(
+        &mut self,
+        lost: &LostRound,
+        begun: Instant,
+        now: Instant,
+        node_timeout: Duration,
+    ) -> Holder {
+        self.is_split = false;
+        if lost.reason != LossReason::Refused {
+            return Holder::Somebody;
+        }
+        let refused = lost.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
+        let Some(tokens) = refused.map(|reply| reply.holder).collect::<Option<Vec<_>>>() else {
+            // A backend that does not name the holder gives us no way to recognize a split vote.
+            self.found_holder = true;
+            return Holder::Somebody;
+        };
+        let nodes_with = |token| tokens.iter().filter(|other| *other == token).count();
+        let has_majority = tokens.iter().any(|token| nodes_with(token) >= quorum(lost.replies.len()));
+        let seen_since =
+            |token| self.tokens.iter().find(|(known, _)| known == token).map(|(_, since)| *since);
+        let oldest = tokens.iter().filter_map(seen_since).min();
+        self.tokens = tokens.iter().map(|token| (*token, seen_since(token).unwrap_or(now))).collect();
+
+        let is_held = has_majority || oldest.is_some_and(|since| begun - since >= node_timeout);
+        self.is_split = !is_held;
+        self.found_holder |= is_held;
+        match (oldest, has_majority) {
+            (Some(_), _) if !tokens.iter().any(|token| token.is_shared()) => Holder::Same,
+            (None, false) => Holder::Nobody,
+            _ => Holder::Somebody,
+        }
+    }
+
+    /// Returns the longest random delay before another attempt, or `None` if the last attempt was not a split
+    /// vote or the call has retried too often.
+    ///
+    /// `round_trip` is the time that the slowest node needed for its vote. Two attempts collide if they start
+    /// within about that time, so the delay must span several round trips, and it doubles after each
+    /// collision.
+    pub(super) fn next_retry(&mut self, round_trip: Duration, node_timeout: Duration) -> Option<Duration> {
+        if !self.is_split || self.retries == MAX_RETRIES {
+            return None;
+        }
+        self.retries += 1;
+        let round_trip = round_trip.max(MIN_ROUND_TRIP);
+        let longest = round_trip.saturating_mul(MAX_ROUND_TRIPS).max(node_timeout / 2);
+        Some(round_trip.saturating_mul(2 << self.retries).min(longest))
+    }
+
+    /// Returns whether the call has used up its retry delays and now only resolves a split vote.
+    pub(super) fn is_resolving(&self) -> bool {
+        self.retries > 0
+    }
+
+    pub(super) fn found_holder(&self) -> bool {
+        self.found_holder
+    }
+}
+
+/// Enough retries for the delays to grow from the shortest round trip and then add up to several node
+/// timeouts.
+const MAX_RETRIES: u32 = 20;
+/// A delay of this many round trips separates even a large number of clients.
+const MAX_ROUND_TRIPS: u32 = 64;
+/// In-process nodes reply in no time, and doubling a delay of zero would never separate the clients.
+const MIN_ROUND_TRIP: Duration = Duration::from_micros(200);

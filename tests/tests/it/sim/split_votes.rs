@@ -1,0 +1,75 @@
+//! When clients in several regions try the same lock at the same instant, exactly one of them acquires it.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use rand::{RngExt as _, SeedableRng as _, rngs::ChaCha8Rng};
+use redlock_core::Error;
+use redlock_tests::{
+    harness::{Harness, attempts, ms, s},
+    simulation::{Outage, Regions},
+};
+
+/// Runs 200 simultaneous starts, and checks that each has exactly one winner.
+fn assert_one_winner(round_trips: &[&[u64]], outage: Option<Outage>) {
+    let round_trips = round_trips.iter().map(|client| client.iter().copied().map(ms).collect()).collect();
+    let regions = Regions { round_trips, outage, start_within: ms(1) };
+    for seed in 0..200 {
+        assert_eq!(regions.start_together(seed), Ok(()), "seed {seed}: {regions:?}");
+    }
+}
+
+#[test]
+fn three_regions_have_one_winner() {
+    assert_one_winner(&[&[2, 40, 150], &[40, 2, 150], &[150, 150, 2]], None);
+    assert_one_winner(&[&[2, 40, 150], &[150, 2, 40], &[40, 150, 2]], None);
+}
+
+#[test]
+fn two_regions_have_one_winner_while_the_third_server_is_down() {
+    for outage in [Outage::RefusesConnections, Outage::Hangs] {
+        assert_one_winner(&[&[2, 40, 150], &[40, 2, 150]], Some(outage));
+    }
+}
+
+#[test]
+fn random_distances_have_one_winner() {
+    let mut rng = ChaCha8Rng::seed_from_u64(1);
+    for seed in 0..500 {
+        let regions = Regions::random(rng.random());
+        assert_eq!(regions.start_together(seed), Ok(()), "seed {seed}: {regions:?}");
+    }
+}
+
+#[test]
+fn call_that_meets_only_split_votes_reports_no_quorum() {
+    Harness::new(3).test(async |harness| {
+        harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
+        // Two other clients keep one server each, with a new token for every attempt.
+        let other_clients = async {
+            for attempt in 0..5_000 {
+                harness.nodes[0].set("x", format!("a{attempt:07}"), s(1));
+                harness.nodes[1].set("x", format!("b{attempt:07}"), s(1));
+                harness.sleep(1).await;
+            }
+        };
+        let redlock = harness.redlock();
+        let calls = [redlock.try_lock("x", s(10)), redlock.try_lock("x", s(10)).max_attempts(1)];
+        let ((), results) = tokio::join!(biased; other_clients, join_all(calls.map(IntoFuture::into_future)));
+        for error in results.into_iter().map(Result::unwrap_err) {
+            assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+            assert!(error.to_string().contains("split the vote") && attempts(&error) <= 21, "{error}");
+        }
+    });
+}
+
+#[test]
+fn holder_with_a_majority_is_reported_after_one_round_trip() {
+    Harness::new(3).test(async |harness| {
+        let _held = harness.redlock().lock("x", s(10)).await.unwrap();
+        harness.nodes.iter().for_each(|node| node.delay_replies(ms(40)));
+        let (result, took) = harness.timed(harness.redlock().try_lock("x", s(10))).await;
+        assert!(matches!(result, Err(Error::Contended(_))), "{result:?}");
+        assert_eq!(took, Duration::from_millis(40));
+    });
+}
