@@ -125,7 +125,8 @@ impl Connector {
         Self::Sentinel(Box::new(move || client.clone()))
     }
 
-    /// What errors call a server: its address and database, without credentials. `None` where no client tells it.
+    /// What errors call a server: its address and database, without credentials. `None` where no client tells
+    /// it.
     pub(crate) fn name(&self) -> Option<String> {
         match self {
             Self::Server(client) => {
@@ -196,8 +197,8 @@ impl Connector {
         connected.map(Connection::Server).map_err(|error| self.classify(error))
     }
 
-    /// Connects for watching keys, with RESP3; what the server pushes goes to `pushes`. Not for a Cluster, whose
-    /// servers would each have to be watched.
+    /// Connects for watching keys, with RESP3; what the server pushes goes to `pushes`. Not for a Cluster,
+    /// whose servers would each have to be watched.
     pub(crate) async fn connect_to_watch(
         &self,
         pushes: impl AsyncPushSender,
@@ -229,7 +230,10 @@ async fn connect_to_cluster(client: &ClusterClient) -> RedisResult<ClusterConnec
     match client.get_async_connection().await {
         // The error of redis-rs does not tell a timeout from a refusal.
         Err(_) if start.elapsed() >= CONNECT_TIMEOUT => {
-            let patient = ClusterConfig::new().set_connection_timeout(SLOW_CONNECT_TIMEOUT);
+            // A `ClusterConfig` replaces the client's response timeout, even if it sets none itself.
+            let patient = ClusterConfig::new()
+                .set_connection_timeout(SLOW_CONNECT_TIMEOUT)
+                .set_response_timeout(ANSWER);
             client.get_async_connection_with_config(patient).await
         }
         connected => connected,

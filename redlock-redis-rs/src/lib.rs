@@ -26,6 +26,8 @@ mod connection;
 mod connector;
 #[cfg(any(feature = "smol", feature = "tokio"))]
 mod error;
+#[cfg(all(feature = "cluster", any(feature = "smol", feature = "tokio")))]
+mod failover;
 #[cfg(any(feature = "smol", feature = "tokio"))]
 mod login;
 #[cfg(any(feature = "smol", feature = "tokio"))]

@@ -15,12 +15,18 @@ use redis::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use crate::connection::{runtime, unconstrained};
+use crate::{
+    connection::{runtime, unconstrained},
+    failover::FailoverCheck,
+};
 
 /// A Cluster's connection. Commands for one slot take effect in the order of their first polls: each is sent
 /// once the connection has answered the one before, or given it up.
 #[derive(Clone)]
-pub(crate) struct Queued(mpsc::UnboundedSender<Event>);
+pub(crate) struct Queued {
+    queue: mpsc::UnboundedSender<Event>,
+    failover: FailoverCheck,
+}
 
 enum Event {
     /// The slot is that of all keys of the command.
@@ -40,27 +46,35 @@ impl Queued {
         if let Some(runtime) = runtime() {
             runtime.spawn(Box::pin(unconstrained(passing.run(events))));
         }
-        Self(queue)
+        Self { queue, failover: FailoverCheck::default() }
     }
 
     /// Whether the task has ended, with its runtime.
     pub(crate) fn is_closed(&self) -> bool {
-        self.0.is_closed()
+        self.queue.is_closed()
     }
 
     /// Sends a command once it is its turn.
     pub(crate) async fn send(&self, command: Cmd) -> RedisResult<Value> {
         let (sender, answer) = oneshot::channel();
-        let slot = slot(&command);
+        let slot = first_key(&command).map(Slot::for_key);
+        let failover = self.failover.clone();
         let begin = move |mut connection: ClusterConnection| -> Sending {
             Box::pin(async move {
-                if !sender.is_closed() {
-                    drop(sender.send(connection.req_packed_command(&command).await));
+                if sender.is_closed() {
+                    return;
                 }
+                let reply = connection.req_packed_command(&command).await;
+                if reply.as_ref().is_err_and(RedisError::is_timeout)
+                    && let Some(key) = first_key(&command)
+                {
+                    failover.start(connection, key);
+                }
+                drop(sender.send(reply));
             })
         };
         // If the task has ended with its runtime, the sender of the answer is dropped, too.
-        drop(self.0.send(Event::Asked(slot, Box::new(begin))));
+        drop(self.queue.send(Event::Asked(slot, Box::new(begin))));
         answer.await.unwrap_or_else(|_| Err(RedisError::from((ErrorKind::Io, TASK_ENDED))))
     }
 }
@@ -135,12 +149,12 @@ pub(crate) fn has_ended(error: &RedisError) -> bool {
     text.contains(TASK_ENDED) || text.contains(CLUSTER_TASK_ENDED)
 }
 
-/// The slot of an `EVAL`'s first key.
-fn slot(command: &Cmd) -> Option<Slot> {
+/// Returns the first key of an `EVAL`.
+fn first_key(command: &Cmd) -> Option<&[u8]> {
     let mut arguments = command.args_iter();
     let key = arguments.nth(FIRST_KEY)?;
     match key {
-        Arg::Simple(key) => Some(Slot::for_key(key)),
+        Arg::Simple(key) => Some(key),
         _ => None,
     }
 }

@@ -20,24 +20,19 @@ use crate::{
 /// Servers that share the slots: the first has the lowest ones.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The masters.
+    /// The masters, followed by the replicas that were added.
     pub servers: Vec<Server>,
     /// The ports of the cluster bus.
-    _ports: Vec<ReservedPort>,
+    ports: Vec<ReservedPort>,
+    /// The further options of each server.
+    options: Vec<String>,
 }
 
 impl Cluster {
     /// Starts a cluster of masters, with further options for each, and waits until it is ready.
     pub fn start(masters: usize, options: &[&str]) -> Self {
         let ports: Vec<_> = (0..masters).map(|_| ReservedPort::new()).collect();
-        let start = |port: &ReservedPort| {
-            let port = port.number().to_string();
-            let mut all =
-                vec!["--cluster-enabled", "yes", "--cluster-port", &port, "--cluster-node-timeout", "1000"];
-            all.extend(options);
-            Server::start_with(&all)
-        };
-        let servers: Vec<_> = ports.iter().map(start).collect();
+        let servers: Vec<_> = ports.iter().map(|port| start_server(port, options)).collect();
         for (index, server) in servers.iter().enumerate() {
             let (first, end) = (index * SLOTS / masters, (index + 1) * SLOTS / masters);
             let (first, last) = (first.to_string(), (end - 1).to_string());
@@ -48,7 +43,8 @@ impl Cluster {
             let (to, bus) = (server.port().to_string(), port.number().to_string());
             servers[0].command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &to, &bus]);
         }
-        let cluster = Self { servers, _ports: ports };
+        let options = options.iter().map(|option| (*option).to_owned()).collect();
+        let cluster = Self { servers, ports, options };
         cluster.wait_until("the cluster is whole", |server| {
             server.try_command(&["CLUSTER", "INFO"]).is_ok_and(|info: String| {
                 info.contains("cluster_state:ok")
@@ -72,6 +68,37 @@ impl Cluster {
             })
         });
         (cluster, proxies)
+    }
+
+    /// Adds a replica of the master at position `master`, and returns the replica's position. The replica is
+    /// promoted only by [`Cluster::promote`].
+    pub fn add_replica(&mut self, master: usize) -> usize {
+        let mut options = vec!["--cluster-replica-no-failover", "yes"];
+        options.extend(self.options.iter().map(String::as_str));
+        let bus = ReservedPort::new();
+        let replica = start_server(&bus, &options);
+        for (server, bus) in self.servers.iter().zip(&self.ports) {
+            let (port, bus) = (server.port().to_string(), bus.number().to_string());
+            replica.command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &port, &bus]);
+        }
+        let position = self.servers.len();
+        self.servers.push(replica);
+        self.ports.push(bus);
+        self.wait_until("all servers know each other", |server| {
+            let nodes: String = server.command(&["CLUSTER", "NODES"]);
+            nodes.lines().filter(|node| !node.contains("handshake")).count() == position + 1
+        });
+        let id: String = self.servers[master].command(&["CLUSTER", "MYID"]);
+        self.servers[position].command::<()>(&["CLUSTER", "REPLICATE", &id]);
+        self.wait_until("all servers know the replica's role", |server| {
+            server.command::<String>(&["CLUSTER", "NODES"]).contains(&format!(" {id} "))
+        });
+        position
+    }
+
+    /// Makes the replica at position `replica` take over the slots of its master, which need not respond.
+    pub fn promote(&self, replica: usize) {
+        self.servers[replica].command::<()>(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
     }
 
     /// The URLs of all servers.
@@ -112,6 +139,13 @@ impl Cluster {
             thread::sleep(Duration::from_millis(20));
         }
     }
+}
+
+fn start_server(bus: &ReservedPort, options: &[&str]) -> Server {
+    let bus = bus.number().to_string();
+    let mut all = vec!["--cluster-enabled", "yes", "--cluster-port", &bus, "--cluster-node-timeout", "1000"];
+    all.extend(options);
+    Server::start_with(&all)
 }
 
 const SLOTS: usize = 16_384;

@@ -255,6 +255,68 @@ async fn a_stopped_master_delays_only_its_own_slots_and_leaves_no_stale_keys() {
     assert!(eventually(SOON, || cluster.get(&keys[1]).is_none()).await, "a stale key");
 }
 
+/// Stops a primary, promotes its replica, and waits until the node locks a key of that primary again. If
+/// `other_traffic` is set, another primary keeps replying, so the connection as a whole never looks dead.
+pub(super) async fn recovers_from_a_hung_primary<B: LockBackend>(
+    open: impl FnOnce(&Cluster) -> B,
+    other_traffic: bool,
+) {
+    let mut cluster = Cluster::start(3, &["--cluster-require-full-coverage", "no"]);
+    let (healthy, hung) = (key_on(&cluster, 0), key_on(&cluster, 1));
+    let replica = cluster.add_replica(1);
+    let node = open(&cluster);
+    let token: Token = TOKEN.parse().unwrap();
+    let is_granted = async |key: &str, timeout| {
+        let resources = key.into();
+        let request = node.acquire(Acquire::new(&resources, &token, TTL, timeout));
+        matches!(tokio::time::timeout(timeout, request).await, Ok(Ok(AcquireReply::Granted)))
+    };
+    let wait_for_grant = async |key: &str| {
+        while !is_granted(key, QUICK / 5).await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(3 * SOON, wait_for_grant(&hung)).await.expect("the primary grants the lock");
+
+    cluster.servers[1].pause();
+    cluster.promote(replica);
+    let start = Instant::now();
+    let keep_busy = async {
+        while start.elapsed() < 3 * SOON {
+            if other_traffic {
+                is_granted(&healthy, SOON).await;
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::select! {
+        () = wait_for_grant(&hung) => {}
+        () = keep_busy => panic!("the node does not use the promoted replica"),
+    }
+    assert_eq!(cluster.servers[replica].get(&hung).as_deref(), Some(TOKEN));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_primary_is_replaced_by_its_promoted_replica_while_other_primaries_reply() {
+    recovers_from_a_hung_primary(open, true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_connection_still_limits_the_time_for_a_reply() {
+    let (cluster, proxies) = Cluster::start_behind_proxies(1, &["--cluster-announce-ip", "127.0.0.1"]);
+    // The first attempt to connect times out, so the node tries again with a longer connection timeout.
+    proxies[0].swallow_first(1);
+    let node = RedisBackend::open_cluster([proxies[0].url()]).unwrap();
+    let start = Instant::now();
+    while let Err(error) = acquire(&node, "a", SOON).await {
+        assert!(start.elapsed() < 3 * SOON, "{error}");
+    }
+    cluster.servers[0].pause();
+    let reply = tokio::time::timeout(SOON, acquire(&node, "b", TTL)).await;
+    let error = reply.expect("the connection gives up before the request's own timeout").unwrap_err();
+    assert_eq!(error.kind(), BackendErrorKind::Indeterminate, "{error}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_release_stays_behind_its_acquire_while_the_connection_is_made_and_in_a_task_without_budget() {
     let cluster = Cluster::start(3, &[]);

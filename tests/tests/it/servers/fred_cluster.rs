@@ -9,6 +9,8 @@ use redlock_fred::{
 };
 use redlock_tests::{cluster::Cluster, server::Server};
 
+use super::cluster::recovers_from_a_hung_primary;
+
 const TTL: Duration = Duration::from_secs(60);
 
 /// Two servers, each with half of the slots.
@@ -95,4 +97,16 @@ async fn a_slot_may_move_under_a_lock() {
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         assert_eq!(to.get(name), None);
     }
+}
+
+/// Opens a node whose URL lists all servers of the Cluster.
+fn open_all(cluster: &Cluster) -> FredBackend {
+    let others: Vec<_> =
+        cluster.servers[1..].iter().map(|server| format!("node={}", server.address())).collect();
+    FredBackend::open(&format!("{}?{}", url(cluster), others.join("&"))).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_primary_is_replaced_by_its_promoted_replica_if_no_other_primary_is_in_use() {
+    recovers_from_a_hung_primary(open_all, false).await;
 }
