@@ -11,8 +11,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
-      # A network is cut by root alone.
-      - run: sudo -E env "PATH=$PATH" .ci/run
+      # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" .ci/run
   # The oldest compiler that the manifest promises.
   msrv:
     runs-on: ubuntu-latest

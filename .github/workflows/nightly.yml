@@ -63,8 +63,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
-      # A network is cut by root alone.
-      - run: sudo -E env "PATH=$PATH" tests/matrix --image "$IMAGE"
+      # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" tests/matrix --image "$IMAGE"
         env: { IMAGE: "${{ matrix.image }}" }
   # The versions that no image has to be fetched for.
   packages:
@@ -75,8 +75,8 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install stable --profile minimal
       - run: sudo apt-get update -qq && sudo RUNLEVEL=1 apt-get install -qq -y --no-install-recommends redis-server
-      # A network is cut by root alone.
-      - run: sudo -E env "PATH=$PATH" tests/matrix
+      # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" tests/matrix
   alone:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -86,6 +86,14 @@ jobs:
       - run: .ci/alone
       # The tests and examples without their features, too.
       - run: cargo clippy --workspace --all-targets --locked -- -D warnings
+  # Checks that the published crates compile with the lowest dependency versions that they declare.
+  minimal-versions:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install stable --profile minimal
+      - run: .ci/minimal-versions
   # Each change only does what the README says, and looks into the packages.
   installing:
     runs-on: ubuntu-latest
