@@ -50,7 +50,10 @@ pub use self::tcp::{Login, TcpConnection};
 pub use self::{
     command::{Argument, Command},
     dialect::Dialect,
-    error::{Connection, ServerError, classify, classify_setup, of_single_server, refuses_certificate},
+    error::{
+        Connection, ServerError, certificate_remedy, classify, classify_setup, of_single_server,
+        refuses_certificate,
+    },
     info::ServerAnswer,
     link::{ClientConnection, Connect, LeadsTo},
     node::Node,

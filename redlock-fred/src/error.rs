@@ -11,6 +11,10 @@ pub(crate) fn classify(error: Error) -> BackendError {
         }
         return said.into();
     }
+    if let Some(remedy) = server::certificate_remedy(error.details()) {
+        return BackendError::new(BackendErrorKind::Rejected, format!("TLS failed ({remedy})"))
+            .with_source(error);
+    }
     let (kind, message) = match error.kind() {
         ErrorKind::Config | ErrorKind::Url | ErrorKind::InvalidArgument => {
             (BackendErrorKind::Rejected, "invalid configuration")
@@ -162,6 +166,16 @@ mod tests {
             let error = classify(Error::new(kind.clone(), "Too many failed write attempts."));
             assert_eq!(error.kind(), BackendErrorKind::Indeterminate, "{kind:?}");
         }
+    }
+
+    #[test]
+    fn certificates_with_openssl_defaults_are_rejected_with_a_remedy() {
+        let error =
+            classify(Error::new(ErrorKind::IO, "InvalidCertificate(Other(OtherError(CaUsedAsEndEntity)))"));
+        assert!(
+            error.kind() == BackendErrorKind::Rejected && error.message().contains("CA:FALSE"),
+            "{error}"
+        );
     }
 
     #[test]

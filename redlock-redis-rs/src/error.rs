@@ -7,6 +7,10 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
     if let Some(line) = error_line(&error) {
         return server::classify(&line).into();
     }
+    if let Some(remedy) = server::certificate_remedy(&error.to_string()) {
+        let message = format!("certificate refused ({remedy})");
+        return BackendError::new(BackendErrorKind::Rejected, message).with_source(error);
+    }
     let (kind, message) = match error.kind() {
         ErrorKind::Client if error.to_string().starts_with(REFUSED) => {
             return server::classify_setup(error.detail().unwrap_or_default()).into();
@@ -24,6 +28,10 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         _ if server::refuses_certificate(&error.to_string()) => {
             (BackendErrorKind::Rejected, "certificate refused")
         }
+        _ if cannot_load_system_certificates(&error) => (
+            BackendErrorKind::Rejected,
+            "cannot load the system's CA certificates (fix the file, or set SSL_CERT_FILE to your CA's file)",
+        ),
         // rustls has read something else than TLS.
         _ if error.to_string().contains("InvalidContentType") => {
             (BackendErrorKind::Indeterminate, "no TLS at this port (use `redis://`)")
@@ -88,6 +96,17 @@ fn is_refused_by_cluster(error: &RedisError) -> bool {
         && ["AuthenticationFailed", "NOAUTH", "WRONGPASS", "NoPerm", "NOPERM"]
             .iter()
             .any(|word| text.contains(word))
+}
+
+/// Returns whether redis-rs failed to read one of the system's CA certificates. It loads them before it
+/// connects, even if the node has its own CA.
+fn cannot_load_system_certificates(error: &RedisError) -> bool {
+    let text = error.to_string();
+    // Running out of file descriptors (`ENFILE` or `EMFILE`) is temporary, so the caller should retry.
+    let is_temporary = text.contains("(os error 23)") || text.contains("(os error 24)");
+    // redis-rs passes on the error of rustls-native-certs, which begins with one of these texts.
+    let steps = ["failed to read PEM from file: ", "failed to open file: ", "opening directory: "];
+    steps.iter().any(|step| text.contains(step)) && !is_temporary
 }
 
 /// The prefix of a server's error in the set-up of a connection.
@@ -221,6 +240,31 @@ mod tests {
                 classify((kind, "what is this").into()).kind(),
                 BackendErrorKind::Indeterminate,
                 "{kind:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn unreadable_system_certificates_are_rejected_unless_file_descriptors_ran_out() {
+        for (cause, expected) in [
+            ("Permission denied (os error 13)", BackendErrorKind::Rejected),
+            ("Too many open files (os error 24)", BackendErrorKind::Indeterminate),
+        ] {
+            let error = io::Error::other(format!("failed to read PEM from file: {cause} at 'a.pem'")).into();
+            assert_eq!(classify(error).kind(), expected, "{cause}");
+        }
+    }
+
+    #[test]
+    fn certificates_with_openssl_defaults_are_rejected_with_a_remedy() {
+        for (cause, remedy) in
+            [("CaUsedAsEndEntity", "CA:FALSE"), ("UnsupportedCertVersion", "subjectAltName")]
+        {
+            let text = format!("invalid peer certificate: Other(OtherError({cause}))");
+            let error = classify(io::Error::other(text).into());
+            assert!(
+                error.kind() == BackendErrorKind::Rejected && error.message().contains(remedy),
+                "{error}"
             );
         }
     }

@@ -21,9 +21,9 @@ pub struct ServerInfo {
     pub version: Option<String>,
     /// Whether it is a replica of another server.
     pub role: Option<ServerRole>,
-    /// Whether this primary was a replica before, as far as it remembers: Redis and Valkey forget it when they
-    /// have had no replica for an hour (`repl-backlog-ttl`). After `CONFIG RESETSTAT`, it looks like a primary
-    /// that has restarted from its own file, which was none.
+    /// Whether this primary was a replica before, as far as it remembers: Redis and Valkey forget it when
+    /// they have had no replica for an hour (`repl-backlog-ttl`). After `CONFIG RESETSTAT`, it looks like a
+    /// primary that has restarted from its own file, which was none.
     pub was_promoted: Option<bool>,
     /// Which keys it removes when its memory is full. `noeviction` means none.
     pub eviction_policy: Option<String>,
@@ -123,7 +123,9 @@ impl fmt::Display for ServerRisk {
                 f.write_str("it was promoted from a replica, and may lack locks of the former primary")
             }
             Self::ForgetsAtRestart => f.write_str(
-                "it has no append-only file, so a restart forgets its locks: set `appendonly`, or `max_ttl`",
+                "it has no append-only file, so a restart forgets its locks: set `max_ttl`, or enable \
+                 `appendonly` as \"A server that has data\" in docs/servers.md describes (only editing the \
+                 configuration file and restarting loses all data)",
             ),
         }
     }

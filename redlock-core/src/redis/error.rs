@@ -36,7 +36,8 @@ impl From<ServerError> for BackendError {
 
 /// The meaning of an error when the node is a single server, as far as the backend knows. A server that
 /// refers to the slots of other servers is a part of a Cluster. The backend does not follow it there, so this
-/// lasts until the user opens the Cluster, as one node: the message names `how_to_open_it`.
+/// lasts until the user opens the Cluster, as one node: the message names `how_to_open_it`. For
+/// `CROSSSLOT`, the message suggests a hash tag instead, because opening the Cluster would not help.
 ///
 /// ```
 /// use redlock_core::{BackendError, BackendErrorKind, redis::{classify, of_single_server}};
@@ -51,8 +52,11 @@ pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendErr
     if !OF_CLUSTERS.contains(&code) {
         return error;
     }
-    let message =
-        format!("{} (a Cluster is one node, with all of its servers: {how_to_open_it})", error.message());
+    let message = if code == "CROSSSLOT" {
+        format!("{} ({HASH_TAG})", error.message())
+    } else {
+        format!("{} (a Cluster is one node, with all of its servers: {how_to_open_it})", error.message())
+    };
     BackendError::new(BackendErrorKind::Rejected, message)
 }
 
@@ -124,6 +128,29 @@ pub fn refuses_certificate(text: &str) -> bool {
         })
 }
 
+/// Returns advice for a certificate that OpenSSL accepts but rustls refuses, given the text of rustls's
+/// error.
+///
+/// The `openssl` command creates such certificates by default. Returns `None` for any other error.
+///
+/// ```
+/// use redlock_core::redis::certificate_remedy;
+///
+/// let remedy = certificate_remedy("invalid peer certificate: Other(OtherError(CaUsedAsEndEntity))");
+/// assert!(remedy.is_some_and(|remedy| remedy.contains("CA:FALSE")));
+/// assert_eq!(certificate_remedy("invalid peer certificate: UnknownIssuer"), None);
+/// ```
+#[must_use]
+pub fn certificate_remedy(text: &str) -> Option<&'static str> {
+    if text.contains("CaUsedAsEndEntity") {
+        Some("the server uses a CA certificate as its own; reissue it with basicConstraints=CA:FALSE")
+    } else if text.contains("UnsupportedCertVersion") {
+        Some("X.509 version 1 is not supported; reissue the certificate with a subjectAltName extension")
+    } else {
+        None
+    }
+}
+
 fn one_line(line: &str) -> String {
     let line = of_command(line);
     // Servers repeat a command that they do not know. Of ours, that would be the beginning of a script.
@@ -144,6 +171,8 @@ fn of_command(line: &str) -> &str {
 }
 
 const MAX_MESSAGE: usize = 256;
+const HASH_TAG: &str =
+    "give the names of one lock the same hash tag, as in {deploy}:shop and {deploy}:database";
 /// Codes that only servers of a Cluster have.
 const OF_CLUSTERS: [&str; 3] = ["MOVED", "ASK", "CROSSSLOT"];
 /// Codes of servers that are not, or no longer, the right ones. They have written nothing.
@@ -271,7 +300,9 @@ mod tests {
     #[test]
     fn one_server_of_a_cluster_is_no_node() {
         let single = |line: &str| of_single_server(classify(line).into(), "how");
-        for code in OF_CLUSTERS {
+        let crossed = single("CROSSSLOT x");
+        assert_eq!((crossed.kind(), crossed.message()), (Rejected, &*format!("CROSSSLOT x ({HASH_TAG})")));
+        for code in ["MOVED", "ASK"] {
             let error = single(&format!("{code} x"));
             let message = format!("{code} x (a Cluster is one node, with all of its servers: how)");
             assert_eq!((error.kind(), error.message()), (Rejected, &*message));

@@ -67,8 +67,8 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Replies over this connection may belong to other requests. It is dropped, unless it is one of the user's:
-    /// then it may connect anew.
+    /// Replies over this connection may belong to other requests. It is dropped, unless it is one of the
+    /// user's: then it may connect anew.
     fn distrust(&self) {}
 }
 
@@ -337,7 +337,7 @@ impl<C: ClientConnection> Link<C> {
         drop(state);
         let reply = match said {
             Some(said) if self.leads_to == LeadsTo::Server => {
-                Err(of_single_server(said.into(), "`open_cluster` or `redis-cluster://`"))
+                Err(of_single_server(said.into(), OPEN_CLUSTER))
             }
             Some(said) => Err(said.into()),
             None => reply,
@@ -490,3 +490,7 @@ const NONE: u64 = 0;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// How long an attempt may go on after that.
 const LATE: Duration = Duration::from_secs(10);
+
+/// Tells users how to open a Cluster. The `redlock` command prints this advice too, but cannot follow it.
+const OPEN_CLUSTER: &str =
+    "in the library, use `open_cluster` or `redis-cluster://`; the redlock command needs standalone servers";

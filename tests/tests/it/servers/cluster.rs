@@ -298,16 +298,15 @@ async fn the_masters_of_one_cluster_are_no_nodes_of_their_own() {
     let cluster = Cluster::start(3, &[]);
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
         let redlock = adapter.manager(&cluster.servers).node_timeout(SOON).build().unwrap();
-        for (names, code) in [(&["a"][..], "MOVED "), (&["a", "b"], "CROSSSLOT ")] {
+        for (names, code, remedy) in
+            [(&["a"][..], "MOVED ", "`open_cluster`"), (&["a", "b"], "CROSSSLOT ", "hash tag")]
+        {
             let lock = redlock.lock(names, TTL).retry_forever().into_future();
             let error = tokio::time::timeout(SOON, lock).await.expect("no endless wait").unwrap_err();
             assert!(matches!(error, Error::Rejected(_)), "{error}");
             let text = error.to_string();
             assert!(text.contains(&format!("rejected: {code}")), "{adapter:?}: {text}");
-            assert!(
-                text.contains("a Cluster is one node") && text.contains("cluster"),
-                "{adapter:?}: {text}"
-            );
+            assert!(text.contains(remedy), "{adapter:?}: {text}");
             assert!(eventually(SOON, || names.iter().all(|name| cluster.get(name).is_none())).await);
         }
     }

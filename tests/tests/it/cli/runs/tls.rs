@@ -120,4 +120,21 @@ fn servers_that_want_a_certificate_get_it() {
     }
 }
 
+#[test]
+fn unreadable_system_certificates_end_the_run_with_a_remedy() {
+    let folder = TempDir::new().unwrap();
+    write_certificates(folder.path());
+    let (_servers, addresses) = start(&files(&folder));
+    let [ca, cert, key] = files(&folder);
+    let run = |system: &str| {
+        let line = format!("run --cacert {ca} --cert {cert} --key {key} --node rediss://{} x", addresses[0]);
+        CommandLine::bare(&line).variable("SSL_CERT_FILE", system).script("echo ran").finish()
+    };
+    // File permissions do not stop root, but no user can read a file that does not exist.
+    let ended = run("missing.pem");
+    assert!(ended.code == 78 && ended.err.contains("set SSL_CERT_FILE"), "{ended:?}");
+    assert!(ended.err.contains("missing.pem"), "{ended:?}");
+    assert_eq!(run(&ca).out, "ran\n");
+}
+
 const ENCRYPTED: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMAA=\n-----END ENCRYPTED PRIVATE KEY-----\n";
