@@ -4,8 +4,8 @@ use std::{env, mem, os::unix::process::ExitStatusExt, process::ExitStatus, time:
 
 use futures_util::future::join_all;
 use redlock_redis_rs::{
-    Annotate, KeepAlive, Lease, Lock, LockBackend, Note, RedisBackend, Redlock, Resources, Runtime, Token,
-    TokioRuntime, UnlockOutcome,
+    Annotate, Error, KeepAlive, Lease, Lock, LockBackend, Note, RedisBackend, Redlock, Release, Resources,
+    Runtime, Token, TokioRuntime, UnlockOutcome,
 };
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     arguments::Run,
     child::{self, Running},
-    exit::{Exit, Failure, LOST, OS_ERROR},
+    exit::{Exit, Failure, LOST, OS_ERROR, REJECTED},
     monitor::NodeMonitor,
     output::{Output, readable, time_of_day},
     processes::reap_orphans,
@@ -38,7 +38,7 @@ pub(crate) struct Supervisor<'a> {
 }
 
 impl Supervisor<'_> {
-    pub(crate) async fn run(&self, lock: Lock, signals: &mut Signals) -> Result<Exit, Failure> {
+    pub(crate) async fn run(&self, mut lock: Lock, signals: &mut Signals) -> Result<Exit, Failure> {
         let holder = lock.token().prefix();
         let around = env::var(HOLDERS).unwrap_or_default();
         let holders: Vec<_> = around.split_whitespace().chain([holder]).collect();
@@ -52,9 +52,11 @@ impl Supervisor<'_> {
             ("REDLOCK_FENCE", lock.fence().map(|fence| fence.to_string())),
         ];
         let (resources, token) = (lock.resources().clone(), lock.token().clone());
+        let extendable = self.check_extension(&mut lock).await;
         let kept = lock.keep_alive();
         let lease = kept.lease();
         let ran = async {
+            extendable?;
             let mut running =
                 Running::prepare(&self.arguments.command, environment, self.arguments.foreground)?;
             let patience = self.spare(lease.remaining()).min(WATCHDOG_START);
@@ -92,6 +94,25 @@ impl Supervisor<'_> {
         }
         let message = format!("the lock was gone when the command had ended (with {code})");
         Err(Failure::new(LOST, message))
+    }
+
+    /// Extends the lock once, so that the command is not started if it would have to be stopped halfway.
+    ///
+    /// A Redis user may be allowed to acquire a lock but not to extend it, for example if it may not run
+    /// scripts. Only a rejection is an error here, because later extensions may recover from other failures.
+    async fn check_extension(&self, lock: &mut Lock) -> Result<(), Failure> {
+        // A server skips `PEXPIRE`, and its permission check, while the key still has its whole TTL.
+        sleep(Duration::from_millis(1)).await;
+        match lock.extend(self.arguments.ttl()).await {
+            Err(error @ Error::Rejected(_)) => {
+                let message = format!(
+                    "the command was not started, because the lock cannot be extended: {error}\n\
+                     grant +eval +get +pttl +pexpire to the Redis user"
+                );
+                Err(Failure::new(REJECTED, message))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Says beside a lock that stays how its job has ended.
@@ -213,8 +234,8 @@ impl Supervisor<'_> {
         self.over_after(told).is_some_and(|over| ran >= over)
     }
 
-    /// After which time the command is told to end, or with `told`, has to be stopped within the grace period:
-    /// with `--kill-after`, it may take longer to end than it could if the lock were lost.
+    /// After which time the command is told to end, or with `told`, has to be stopped within the grace
+    /// period: with `--kill-after`, it may take longer to end than it could if the lock were lost.
     fn over_after(&self, told: bool) -> Option<Duration> {
         let longer = self.arguments.kill_after.unwrap_or_default().saturating_sub(self.grace);
         Some(self.arguments.at_most?.saturating_add(if told { longer } else { Duration::ZERO }))
@@ -382,10 +403,17 @@ impl Supervisor<'_> {
 
     /// Releases the lock before its minimum has passed, as the parts of a lock can do without one.
     async fn give_up(&self, kept: KeepAlive) {
-        let mut parts = kept.stop().into_parts();
+        let lock = kept.stop();
+        let (resources, token) = (lock.resources().clone(), lock.token().clone());
+        let mut parts = lock.into_parts();
         parts.min_hold = None;
         if let Ok(lock) = self.redlock.from_parts(&parts).await {
             self.release(lock.keep_alive()).await;
+        } else {
+            // A user that may not extend the lock cannot take it over either, but may still remove its keys.
+            let mut request = Release::new(&resources, &token, LAST_WORDS);
+            request.shared = self.arguments.shared;
+            join_all(self.nodes.iter().map(|node| node.release(request))).await;
         }
     }
 

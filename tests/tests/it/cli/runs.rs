@@ -27,6 +27,22 @@ fn the_exit_code_of_the_command_is_passed_on_and_the_lock_is_gone_by_then() {
     }
 }
 
+/// Without `EVAL`, only servers with `DELIFEQ` or `DELEX` grant the lock. All servers grant it in the other
+/// cases.
+#[test]
+fn command_is_not_started_if_the_user_may_not_extend_the_lock() {
+    let server = Server::start();
+    for (denied, options) in
+        [("-@scripting", ""), ("-@scripting", "--at-least 1h"), ("-pexpire", ""), ("-pttl", "")]
+    {
+        server.command::<()>(&["ACL", "SETUSER", "app", "reset", "on", ">secret", "~*", "+@all", denied]);
+        let line = format!("run --node redis://app:secret@{} {options} x", server.address());
+        let ended = CommandLine::bare(&line).script("echo ran").finish();
+        assert_eq!((ended.code, ended.out.as_str()), (78, ""), "{denied} {options}: {}", ended.err);
+        assert!(soon(|| server.get("x").is_none()), "{denied} {options}: the lock was not released");
+    }
+}
+
 #[test]
 fn all_nodes_hold_the_lock_while_the_command_runs_which_receives_the_holder_but_not_the_token() {
     let servers = Server::start_some(3);
@@ -308,7 +324,8 @@ fn nodes_that_refuse_writes_are_reported_once_and_once_more_when_they_accept_the
         tell(accept);
         let ended = process.wait();
         assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
-        // One of the two accepts them first, and the lock may be had before the other does: that is reported, too.
+        // One of the two accepts them first, and the lock may be had before the other does: that is reported,
+        // too.
         let again = "\nredlock: a quorum of nodes works again\n";
         assert_eq!(ended.err.matches("no quorum of nodes works").count(), 1, "{}", ended.err);
         assert_eq!(ended.err.matches(again).count(), 1, "{}", ended.err);
