@@ -12,19 +12,25 @@ use crate::{
     exit::{Failure, USAGE},
     help,
     output::time_of_day,
-    usage,
+    stray_words, usage,
 };
 
 /// Parses a command line, whose first word is the program's name.
 pub(crate) fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Action, NotRun> {
     let line: Vec<OsString> = line.into_iter().collect();
-    Arguments::try_parse_from(&line).map(|arguments| arguments.action).map_err(|error| {
+    let Arguments { action } = Arguments::try_parse_from(&line).map_err(|error| {
         if error.use_stderr() {
             NotRun::Usage(Failure::new(USAGE, usage::explain(&error, &definitions(), &line)))
         } else {
             NotRun::Help(error.render().to_string())
         }
-    })
+    })?;
+    if let Action::Run(Run { resources, .. }) | Action::Status(Status { resources, .. }) = &action
+        && let Some(message) = stray_words::explain(&definitions(), &line, resources.len())
+    {
+        return Err(NotRun::Usage(Failure::new(USAGE, message)));
+    }
+    Ok(action)
 }
 
 /// All subcommands and options.
@@ -77,8 +83,8 @@ pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) nodes: Nodes,
 
-    /// What to lock: each name is a key on every node. Several names are locked together or not at all, unless
-    /// there is --any.
+    /// What to lock: each name is a key on every node. Several names are locked together or not at all,
+    /// unless there is --any.
     #[arg(required = true, value_name = "RESOURCE")]
     pub(crate) resources: Vec<String>,
 
@@ -86,13 +92,13 @@ pub(crate) struct Run {
     #[arg(long)]
     pub(crate) any: bool,
 
-    /// Let up to this many commands run at a time, on all machines. Each holds one of the locks NAME:permit:1,
-    /// NAME:permit:2 and so on, which it finds in REDLOCK_RESOURCES.
+    /// Let up to this many commands run at a time, on all machines. Each holds one of the locks
+    /// NAME:permit:1, NAME:permit:2 and so on, which it finds in REDLOCK_RESOURCES.
     #[arg(long, value_name = "NUMBER", conflicts_with = "any", value_parser = clap::value_parser!(u32).range(1..=MOST_PERMITS))]
     pub(crate) permits: Option<u32>,
 
-    /// Share the lock with all others who have this option: they read what it guards. Whoever has not waits for
-    /// all of them, and keeps them out meanwhile.
+    /// Share the lock with all others who have this option: they read what it guards. Whoever has not waits
+    /// for all of them, and keeps them out meanwhile.
     #[arg(long, conflicts_with_all = ["any", "permits", "fenced"])]
     pub(crate) shared: bool,
 
@@ -105,20 +111,20 @@ pub(crate) struct Run {
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) ttl: Option<Duration>,
 
-    /// The longest TTL of any lock on these nodes. With it, a node has no vote until its server has been running
-    /// for this time, as it may have forgotten locks when it restarted [default: nodes always vote].
+    /// The longest TTL of any lock on these nodes. With it, a node has no vote until its server has been
+    /// running for this time, as it may have forgotten locks when it restarted [default: nodes always vote].
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) max_ttl: Option<Duration>,
 
-    /// Give the lock a fencing token: a number that is higher than that of every lock before on the same names.
-    /// The command finds it in REDLOCK_FENCE, and sends it with what it writes, so that the storage can refuse
-    /// a command that has lost its lock.
+    /// Give the lock a fencing token: a number that is higher than that of every lock before on the same
+    /// names. The command finds it in REDLOCK_FENCE, and sends it with what it writes, so that the storage
+    /// can refuse a command that has lost its lock.
     #[arg(long)]
     pub(crate) fenced: bool,
 
     /// Store this text beside the lock, after the host name and the process ID: `redlock status` shows it,
-    /// and so does the message of others who are refused. Whoever may read the keys can read it [default: when
-    /// `redlock run` was started].
+    /// and so does the message of others who are refused. Whoever may read the keys can read it [default:
+    /// when `redlock run` was started].
     #[arg(long, value_name = "TEXT")]
     pub(crate) note: Option<String>,
 
@@ -143,14 +149,15 @@ pub(crate) struct Run {
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = crate::exit::TAKEN)]
     pub(crate) conflict_exit_code: u8,
 
-    /// The time between SIGTERM and SIGKILL when the command is stopped. When the lock is lost, it is a third of
-    /// the TTL at most [default: a third of the TTL].
+    /// The time between SIGTERM and SIGKILL when the command is stopped. When the lock is lost, it is a third
+    /// of the TTL at most [default: a third of the TTL].
     #[arg(short, long, value_name = "TIME", value_parser = duration)]
     pub(crate) kill_after: Option<Duration>,
 
-    /// Keep others out for this time from when the lock was acquired, also when the command has ended sooner and
-    /// `redlock run` is gone. So one machine of many runs a short job, though their clocks differ. Choose a time
-    /// shorter than the job's period. A longer TTL keeps them out for longer [default: until the command ends].
+    /// Keep others out for this time from when the lock was acquired, also when the command has ended sooner
+    /// and `redlock run` is gone. So one machine of many runs a short job, though their clocks differ. Choose
+    /// a time shorter than the job's period. A longer TTL keeps them out for longer [default: until the
+    /// command ends].
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) at_least: Option<Duration>,
 
@@ -189,8 +196,8 @@ impl Run {
         locks(&self.resources, self.permits)
     }
 
-    /// How long before the end of the lock the command has to stop: an extension may not come before half of the
-    /// TTL.
+    /// How long before the end of the lock the command has to stop: an extension may not come before half of
+    /// the TTL.
     pub(crate) fn grace(&self) -> Duration {
         self.kill_after.unwrap_or(Duration::MAX).min(self.ttl() / 3)
     }
@@ -219,17 +226,18 @@ pub(crate) struct Status {
     #[command(flatten)]
     pub(crate) nodes: Nodes,
 
-    /// The names to look up; none shows the nodes alone.
+    /// The names to look up; none shows the nodes alone. If the Redis user may only write certain keys, pass
+    /// a name that it may lock, so that `status` can check whether the servers accept writes.
     #[arg(value_name = "RESOURCE")]
     pub(crate) resources: Vec<String>,
 
-    /// Show who has the permits of each RESOURCE, of which there are so many: see `run --permits`. It is free as
-    /// long as one of them is.
+    /// Show who has the permits of each RESOURCE, of which there are so many: see `run --permits`. It is free
+    /// as long as one of them is.
     #[arg(long, value_name = "NUMBER", requires = "resources", value_parser = clap::value_parser!(u32).range(1..=MOST_PERMITS))]
     pub(crate) permits: Option<u32>,
 
-    /// The longest TTL of any lock, if the lock managers have one: a node has no vote until its server has been
-    /// running for this time.
+    /// The longest TTL of any lock, if the lock managers have one: a node has no vote until its server has
+    /// been running for this time.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) max_ttl: Option<Duration>,
 
@@ -249,9 +257,9 @@ pub(crate) struct Status {
 /// The nodes that are given, not those of the environment.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Nodes {
-    /// A node, as redis://host:port or host:port; repeat the option for each node. Instead, the environment
-    /// variable REDLOCK_NODES can list the nodes, separated by commas or blanks: it keeps passwords out of
-    /// the process list.
+    /// A node, as redis://host:port or host:port. For several nodes, separate them with commas or repeat the
+    /// option. To keep passwords out of the process list, list the nodes in the environment variable
+    /// REDLOCK_NODES instead, separated by commas or spaces.
     #[arg(long = "node", value_name = "URL")]
     pub(crate) urls: Vec<String>,
 
@@ -328,7 +336,7 @@ pub(crate) fn locks(resources: &[String], permits: Option<u32>) -> Vec<String> {
 }
 
 /// `500ms`, `1h 30m`, or a number of seconds.
-fn duration(text: &str) -> Result<Duration, &'static str> {
+pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
     if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
         return Err("minutes or months? Write 5m or 5months");
     }

@@ -22,6 +22,7 @@ mod run;
 mod signals;
 mod status;
 mod stop_reason;
+mod stray_words;
 mod supervisor;
 #[cfg(feature = "tls")]
 mod tls;
@@ -65,7 +66,7 @@ fn perform(action: &Action) -> u8 {
     let output = Output::new(matches!(action, Action::Run(run) if run.verbose));
     let code = match action {
         Action::Run(run) => on_threads(|| run::run(run, &output)),
-        Action::Status(status) => on_threads(|| status::status(status)),
+        Action::Status(status) => on_threads(|| status::status(status, &output)),
         Action::Completions(completions) => {
             let script = generate::completions(&arguments::definitions(), completions.shell);
             output::print(&script).map(|()| SUCCESS)

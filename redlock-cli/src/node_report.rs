@@ -17,12 +17,20 @@ pub(crate) struct Facts {
     /// Whether it answers.
     pub(crate) answered: Result<(), BackendError>,
     /// Whether it accepts writes, as far as the user may write.
-    pub(crate) writes: Result<(), BackendError>,
+    pub(crate) writes: Result<TrialWrite, BackendError>,
     pub(crate) server: Option<Arc<ServerInfo>>,
     pub(crate) uptime: Result<Duration, BackendError>,
     pub(crate) skew: Option<Skew>,
     /// The node before it that leads to the same server.
     pub(crate) same_as: Option<String>,
+}
+
+/// The result of the write with which `redlock status` checks that a server would store a lock.
+#[derive(Clone, Debug)]
+pub(crate) enum TrialWrite {
+    Accepted,
+    /// The user may not write the trial key, so it is unknown whether the server accepts writes.
+    Rejected(BackendError),
 }
 
 /// By how much a server's time of day differs from the local one.
@@ -84,6 +92,12 @@ impl NodeReport {
             warnings.extend(risks.map(|risk| risk.to_string()));
             if facts.server.as_ref().is_none_or(|server| server.role.is_none()) {
                 warnings.push("it hides what it is: allow its user to call INFO".to_owned());
+            }
+            if let Ok(TrialWrite::Rejected(error)) = &facts.writes {
+                warnings.push(format!(
+                    "cannot check whether it accepts writes ({}): pass a RESOURCE that this user may lock",
+                    error.message()
+                ));
             }
             if facts.skew.is_some_and(Skew::is_large) {
                 warnings.push("its clock and the local one differ: set them by time daemons".to_owned());
@@ -211,7 +225,7 @@ mod tests {
         Facts {
             name: "a:6379".to_owned(),
             answered: Ok(()),
-            writes: Ok(()),
+            writes: Ok(TrialWrite::Accepted),
             server: Some(Arc::new(server)),
             uptime: Ok(Duration::from_secs(3_600)),
             skew: Some(Skew { ahead: -1.25, bound: 0.5 }),

@@ -12,10 +12,11 @@ use crate::tls;
 use crate::{
     arguments,
     exit::{Failure, USAGE},
+    output::Output,
 };
 
 /// The nodes that the arguments or the environment name.
-pub(crate) fn open(nodes: &arguments::Nodes) -> Result<Vec<RedisBackend>, Failure> {
+pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<RedisBackend>, Failure> {
     let listed = match env::var(VARIABLE) {
         Ok(listed) => listed,
         // The arguments take precedence, so it does not matter beside them.
@@ -24,6 +25,15 @@ pub(crate) fn open(nodes: &arguments::Nodes) -> Result<Vec<RedisBackend>, Failur
         }
         Err(_) => String::new(),
     };
+    if nodes.urls.is_empty()
+        && let Some(line) = listed.lines().position(comment_hides_address)
+    {
+        output.print(format!(
+            "warning: {VARIABLE}: a `#` in line {} comments out the rest of the line, including the nodes \
+             that follow it; remove the disabled node, or put each node on its own line",
+            line + 1
+        ));
+    }
     #[cfg(feature = "tls")]
     if let Some(certificates) = tls::certificates(nodes)? {
         return open_given(&nodes.urls, &listed, |url| tls::open(url, certificates.clone(), nodes));
@@ -37,34 +47,87 @@ pub(crate) fn open_given(
     listed: &str,
     open: impl Fn(&str) -> Result<RedisBackend, OpenError>,
 ) -> Result<Vec<RedisBackend>, Failure> {
-    let (urls, from): (Vec<&str>, _) = if given.is_empty() {
-        (listed.lines().flat_map(addresses).collect(), VARIABLE)
+    let (urls, from, how_to_separate): (Vec<&str>, _, _) = if given.is_empty() {
+        (listed.lines().flat_map(addresses).collect(), VARIABLE, "separate nodes with commas or spaces")
     } else {
-        (given.iter().map(String::as_str).collect(), "--node")
+        let urls = given.iter().flat_map(|value| split_option(value, &open)).collect();
+        (urls, "--node", "separate nodes with commas, or repeat --node for each")
     };
     if urls.is_empty() {
         return Err(Failure::new(USAGE, format!("no nodes: give --node URL for each, or set {VARIABLE}")));
     }
+    let may_be_cut =
+        listed.contains('@') || given.iter().any(|value| value.contains('@') && value.contains(','));
+    let hint = if may_be_cut { ENCODE } else { "" };
     let open_next = |(position, url): (usize, &&str)| {
         // The URL itself may contain a password, or be a part of one that a separator has cut.
-        let hint = if listed.contains('@') { ENCODE } else { "" };
         let wrong =
             |error: &str| Failure::new(USAGE, format!("{from}: number {}: {error}{hint}", position + 1));
+        if url.starts_with(['"', '\'']) {
+            return Err(Failure::new(USAGE, format!("{from}: number {}: {QUOTED}", position + 1)));
+        }
         match open_one(url, &open) {
             Err(error @ OpenError::Url(InvalidUrl::Unencoded)) if url.contains('@') => {
                 Err(wrong(&error.to_string()))
             }
-            _ if !is_host(url) => Err(wrong(NO_HOST)),
+            _ if !is_host(url) => Err(wrong(&format!("{NO_HOST}: {how_to_separate}"))),
             opened => opened.map_err(|error| wrong(&error.to_string())),
         }
     };
     urls.iter().enumerate().map(open_next).collect()
 }
 
-/// Those in a line, which are separated by commas or blanks. A word that begins with a `#` begins a comment.
+/// Splits the value of a `--node` option at its commas, unless they are part of a single valid URL. A
+/// password or the path of a socket may contain commas.
+fn split_option(value: &str, open: impl Fn(&str) -> Result<RedisBackend, OpenError>) -> Vec<&str> {
+    let value = value.trim_start_matches(BYTE_ORDER_MARK);
+    let has_second_url = value.split(',').skip(1).any(is_url);
+    if !value.contains(',') || (!has_second_url && is_host(value) && open_one(value, open).is_ok()) {
+        return vec![value];
+    }
+    value.split(',').map(str::trim).collect()
+}
+
+/// Returns the addresses in one line of the variable. A word that begins with `#` starts a comment.
 fn addresses(line: &str) -> impl Iterator<Item = &str> {
-    let words = line.split(|letter: char| letter == ',' || letter.is_whitespace());
-    words.filter(|word| !word.is_empty()).take_while(|word| !word.starts_with('#'))
+    words(line).take_while(|word| !word.starts_with('#'))
+}
+
+fn words(line: &str) -> impl Iterator<Item = &str> {
+    let line = line.trim_start_matches(BYTE_ORDER_MARK);
+    line.split(|letter: char| letter == ',' || letter.is_whitespace()).filter(|word| !word.is_empty())
+}
+
+/// Returns whether a `#` that disables one node in the middle of a line also hides a later node, as in
+/// `a,#b,c`.
+fn comment_hides_address(line: &str) -> bool {
+    // Without a port or a scheme, a host name can only be told from prose if the line has no spaces.
+    let has_spaces = line.trim().contains(char::is_whitespace);
+    let is_address = |word: &str| !has_spaces || is_url(word) || host_and_port(word).1.is_some();
+    let before = addresses(line).count();
+    let mut comment = words(line).skip(before).filter(|word| *word != "#");
+    before > 0
+        && comment.next().is_some_and(|word| is_address(word.trim_start_matches('#')))
+        && comment.any(|word| !word.starts_with('#') && is_address(word))
+}
+
+/// Returns whether `word` begins with the scheme of a Redis URL.
+pub(crate) fn is_url(word: &str) -> bool {
+    let is_redis = |scheme: &str| ["redis", "valkey", "unix"].iter().any(|known| scheme.starts_with(known));
+    word.trim_start().split_once("://").is_some_and(|(scheme, _)| is_redis(scheme))
+}
+
+/// Splits a URL or a `host:port` address into its host and its port, without validating it.
+pub(crate) fn host_and_port(url: &str) -> (&str, Option<u16>) {
+    let (_, address) = scheme_and_address(url);
+    let split = address.rsplit_once(':').and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
+    split.unwrap_or((address, None))
+}
+
+fn scheme_and_address(url: &str) -> (&str, &str) {
+    let (scheme, rest) = url.trim().split_once("://").unwrap_or(("", url.trim()));
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    (scheme, authority.rsplit('@').next().unwrap_or_default())
 }
 
 fn open_one(
@@ -85,9 +148,7 @@ fn open_one(
 /// Whether the address has only characters of hosts and ports. Quotes and other separators that a list may
 /// have would be looked up as a part of a name, and so would an option behind an URL.
 fn is_host(url: &str) -> bool {
-    let (scheme, rest) = url.trim().split_once("://").unwrap_or(("", url.trim()));
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    let address = authority.rsplit('@').next().unwrap_or_default();
+    let (scheme, address) = scheme_and_address(url);
     let is_known = |letter: char| letter.is_ascii_alphanumeric() || "+-._:[]%".contains(letter);
     let is_whole = match address.strip_prefix('[').map(|rest| rest.split_once(']')) {
         // With the interface behind a `%`, if it has one.
@@ -99,8 +160,11 @@ fn is_host(url: &str) -> bool {
 }
 
 const VARIABLE: &str = "REDLOCK_NODES";
-const NO_HOST: &str = "it has characters or brackets that no host has: separate nodes by commas or blanks, or \
-     repeat --node for each";
+/// Some editors write this character at the start of a UTF-8 file.
+const BYTE_ORDER_MARK: char = '\u{feff}';
+const NO_HOST: &str = "it has characters or brackets that no host has";
+const QUOTED: &str = "it begins with a quotation mark: remove the quotes \
+     (`docker --env-file` keeps them as part of the value)";
 /// For a list that contains a user or a password.
 const ENCODE: &str =
     "; in a user name or password, commas, blanks and any of /?#@:% must be percent-encoded (%2C, %20, ...)";

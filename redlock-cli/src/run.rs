@@ -27,7 +27,7 @@ use crate::{
 /// Runs the command under the lock. Returns the exit code.
 pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure> {
     check(arguments)?;
-    let nodes = nodes::open(&arguments.nodes)?;
+    let nodes = nodes::open(&arguments.nodes, output)?;
     let waiting = Waiting::of(arguments, &nodes)
         .map(|waiting| tokio::spawn(waiting.report(arguments.quiet, output.clone())));
     let (redlock, monitor) = monitor::monitored(nodes.clone(), output, arguments.quiet, arguments.max_ttl)?;

@@ -16,9 +16,9 @@ use serde_json::{Value, json};
 use crate::{
     arguments::{Status, locks},
     exit::{Failure, NO_QUORUM, REJECTED, SUCCESS, TAKEN, UNDECIDED, WARNED},
-    node_report::{Facts, NodeReport, Skew, Vote},
+    node_report::{Facts, NodeReport, Skew, TrialWrite, Vote},
     nodes,
-    output::{self, readable},
+    output::{self, Output, readable},
 };
 
 /// What a node answers.
@@ -26,14 +26,14 @@ struct Answer {
     /// Whether it answers at all.
     node: Result<(), BackendError>,
     /// Whether it would store a lock, if it answers.
-    write: Result<(), BackendError>,
+    write: Result<TrialWrite, BackendError>,
     /// About each resource.
     keys: Vec<Result<KeyState, BackendError>>,
 }
 
 /// Prints what the nodes answer. Returns the exit code.
-pub(crate) async fn status(arguments: &Status) -> Result<u8, Failure> {
-    let nodes = nodes::open(&arguments.nodes)?;
+pub(crate) async fn status(arguments: &Status, output: &Output) -> Result<u8, Failure> {
+    let nodes = nodes::open(&arguments.nodes, output)?;
     let resources: Resources = locks(&arguments.resources, arguments.permits).into();
     let answers = join_all(nodes.iter().map(|node| ask(node, &resources, arguments.timeout))).await;
     let report = Report::new(&nodes, answers, &resources, arguments);
@@ -184,25 +184,31 @@ async fn ask(node: &RedisBackend, resources: &Resources, timeout: Duration) -> A
             inspect(node, Inspect::new(&Resources::from(&none), timeout)).await.map(drop)
         }
     };
-    let write = if answers.is_ok() { try_to_write(node, resources, timeout).await } else { Ok(()) };
+    let write = match &answers {
+        Ok(()) => try_to_write(node, resources, timeout).await,
+        Err(error) => Err(error.clone()),
+    };
     Answer { node: answers, write, keys }
 }
 
-/// A server that refuses writes, for lack of memory or replicas, still answers questions. Only a write shows
-/// it. Its key begins like the first resource, as users may be limited to such keys. Whoever may not write at
-/// all does not learn it.
+/// Writes and removes a key to check whether the server would store a lock.
+///
+/// A server that is out of memory or lacks replicas still serves reads, so only a write reveals the problem.
+/// The key begins with the first resource, because the Redis user may be restricted to a key prefix.
 async fn try_to_write(
     node: &RedisBackend,
     resources: &Resources,
     timeout: Duration,
-) -> Result<(), BackendError> {
+) -> Result<TrialWrite, BackendError> {
     let key: Resources = format!("{}:redlock-status", resources.iter().next().unwrap_or("redlock")).into();
-    let Ok(token) = TRIAL.parse() else { return Ok(()) };
+    let Ok(token) = TRIAL.parse() else { return Ok(TrialWrite::Accepted) };
     match node.acquire(Acquire::new(&key, &token, TRIAL_TTL, timeout)).await {
-        Err(error) if error.kind() != BackendErrorKind::Rejected => Err(error),
-        Ok(AcquireReply::Granted) => node.release(Release::new(&key, &token, timeout)).await.map(drop),
-        _ => Ok(()),
+        Err(error) if error.kind() == BackendErrorKind::Rejected => return Ok(TrialWrite::Rejected(error)),
+        Err(error) => return Err(error),
+        Ok(AcquireReply::Granted) => _ = node.release(Release::new(&key, &token, timeout)).await?,
+        Ok(_) => {}
     }
+    Ok(TrialWrite::Accepted)
 }
 
 /// All of them at once; when that is rejected, each by itself, as it may concern only one of them.

@@ -14,7 +14,10 @@ pub(crate) fn explain(error: &clap::Error, definitions: &Command, line: &[OsStri
             Some(format!("no subcommand: try {}", subcommands(definitions).join(", ")))
         }
         ErrorKind::InvalidSubcommand => transposed(error, definitions),
-        ErrorKind::MissingRequiredArgument | ErrorKind::UnknownArgument => without_dashes(definitions, line),
+        ErrorKind::UnknownArgument => {
+            flock_timeout(error, line).or_else(|| without_dashes(definitions, line))
+        }
+        ErrorKind::MissingRequiredArgument => without_dashes(definitions, line),
         _ => None,
     };
     if let Some(better) = better {
@@ -44,6 +47,15 @@ fn transposed(error: &clap::Error, definitions: &Command) -> Option<String> {
     Some(format!("unrecognized subcommand '{given}'\ntip: a similar subcommand exists: '{meant}'"))
 }
 
+/// Suggests `--wait` for flock's `--timeout`. clap would suggest `--at-most`, which stops the command.
+fn flock_timeout(error: &clap::Error, line: &[OsString]) -> Option<String> {
+    let Some(ContextValue::String(given)) = error.get(ContextKind::InvalidArg) else { return None };
+    (given == "--timeout" && line.get(1)? == "run").then(|| {
+        "unexpected argument '--timeout' found\ntip: to limit how long to wait for the lock, use '--wait'"
+            .to_owned()
+    })
+}
+
 /// The usual mistake: `redlock run job true`. The corrected line ends with the name of the command, as its
 /// arguments may be secrets. So may be anything in a line with an `@`: a password with blanks falls apart
 /// into words.
@@ -59,9 +71,9 @@ fn without_dashes(definitions: &Command, line: &[OsString]) -> Option<String> {
     let (mut command, mut is_line) = (None, false);
     while let Some(word) = rest.next() {
         shown.push(quoted(word));
-        match classify(run, word)? {
-            Word::Option => {}
-            Word::OptionBeforeValue => shown.push(quoted(rest.next()?)),
+        match classify(run, &word.to_string_lossy())? {
+            Word::Flag | Word::OptionWithValue(..) => {}
+            Word::OptionBeforeValue(_) => shown.push(quoted(rest.next()?)),
             Word::Value if has_resource => {
                 command = shown.pop();
                 is_line = rest.len() == 0 && is_shell_line(word);
@@ -94,41 +106,46 @@ pub(crate) fn is_shell_line(word: &OsStr) -> bool {
     word.to_string_lossy().contains(char::is_whitespace)
 }
 
-enum Word {
-    /// With its value, if it has one.
-    Option,
-    OptionBeforeValue,
+/// The role of one word of a command line.
+pub(crate) enum Word<'a> {
+    /// One or more options that take no value, such as `-nv`.
+    Flag,
+    /// An option and its value in one word, such as `--ttl=10s` or `-w5`.
+    OptionWithValue(&'a Arg, &'a str),
+    /// An option whose value is the next word.
+    OptionBeforeValue(&'a Arg),
     Value,
 }
 
-/// `None` for an unknown option.
-fn classify(run: &Command, word: &OsStr) -> Option<Word> {
+/// Returns the role of `word` among the arguments of `subcommand`, or `None` for an unknown option.
+pub(crate) fn classify<'a>(subcommand: &'a Command, word: &'a str) -> Option<Word<'a>> {
     let takes_value = |option: &Arg| option.get_action().takes_values();
-    let word = word.to_string_lossy();
     if let Some(long) = word.strip_prefix("--") {
         let (name, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value)));
-        let option = run.get_arguments().find(|option| option.get_long() == Some(name))?;
-        return Some(if takes_value(option) && value.is_none() {
-            Word::OptionBeforeValue
-        } else {
-            Word::Option
+        let option = subcommand.get_arguments().find(|option| option.get_long() == Some(name))?;
+        return Some(match value {
+            _ if !takes_value(option) => Word::Flag,
+            Some(value) => Word::OptionWithValue(option, value),
+            None => Word::OptionBeforeValue(option),
         });
     }
     let Some(letters) = word.strip_prefix('-').filter(|letters| !letters.is_empty()) else {
         return Some(Word::Value);
     };
     for (position, letter) in letters.char_indices() {
-        let option = run.get_arguments().find(|option| option.get_short() == Some(letter))?;
+        let option = subcommand.get_arguments().find(|option| option.get_short() == Some(letter))?;
         if takes_value(option) {
-            let is_last = position + letter.len_utf8() == letters.len();
-            return Some(if is_last { Word::OptionBeforeValue } else { Word::Option });
+            return Some(match &letters[position + letter.len_utf8()..] {
+                "" => Word::OptionBeforeValue(option),
+                value => Word::OptionWithValue(option, value.strip_prefix('=').unwrap_or(value)),
+            });
         }
     }
-    Some(Word::Option)
+    Some(Word::Flag)
 }
 
 /// As a shell reads it.
-fn quoted(word: &OsStr) -> String {
+pub(crate) fn quoted(word: &OsStr) -> String {
     let word = word.to_string_lossy();
     let is_plain = |letter: char| letter.is_alphanumeric() || "-_=./:,+%".contains(letter);
     if !word.is_empty() && word.chars().all(is_plain) {

@@ -130,10 +130,6 @@ fn the_error_for_a_separator_in_a_password_asks_for_encoding() {
 #[test]
 fn a_node_with_characters_that_no_host_has_is_an_error_that_says_how_to_separate_nodes() {
     for list in [
-        "\u{feff}redis://a.example,b.example",
-        "\u{feff}a.example,b.example",
-        "'a.example','b.example'",
-        "\"redis://a.example:1,redis://b.example:1\"",
         "a.example;b.example",
         "a.example:1;b.example:1",
         "redis://a.example;redis://b.example",
@@ -148,14 +144,74 @@ fn a_node_with_characters_that_no_host_has_is_an_error_that_says_how_to_separate
         let output = output.expect("the command can be run");
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(64), "{list}: {said}");
-        assert!(said.contains("that no host has: separate nodes by commas or blanks"), "{list}: {said}");
+        assert!(said.contains("that no host has: separate nodes with commas or spaces"), "{list}: {said}");
         assert!(!said.contains("example") && !said.contains("hidden"), "{list}: {said}");
     }
-    for node in
-        ["a.example,b.example", "a.example b.example", "a.example:1,b.example:1", "redis://a -a hidden"]
-    {
+    for node in ["a.example b.example", "a.example:1;b.example:1", "redis://a -a hidden"] {
         let said = said(&["run", "-n", "--node", node, "x", "--", "true"]);
-        assert!(said.contains("or repeat --node for each") && !said.contains("hidden"), "{node}: {said}");
+        assert!(
+            said.contains("with commas, or repeat --node for each") && !said.contains("hidden"),
+            "{node}: {said}"
+        );
+    }
+}
+
+#[test]
+fn node_option_takes_a_comma_separated_list() {
+    for (value, nodes) in [
+        ("127.0.0.1:1,127.0.0.1:2, 127.0.0.1:3", 3),
+        ("redis://:secret@127.0.0.1:1/2,redis://:secret@127.0.0.1:2/2", 2),
+        ("redis+unix:///nonexistent/a,redis+unix:///nonexistent/b", 2),
+        // These commas are part of a single URL.
+        ("redis://:one,two@127.0.0.1:1", 1),
+        ("redis+unix:///nonexistent/a,b", 1),
+    ] {
+        let output = redlock(&["status", "--timeout", "10ms", "--node", value]);
+        assert_eq!(count_nodes(&output), nodes, "{value}: {output:?}");
+    }
+    // An unset shell variable must not shorten the list silently.
+    assert!(said(&["status", "--node", "127.0.0.1:1,,127.0.0.1:3"]).contains("number 2: "));
+}
+
+#[test]
+fn node_list_ignores_a_byte_order_mark() {
+    let output = status_of_list("\u{feff}redis://127.0.0.1:1,127.0.0.1:2");
+    assert_eq!(count_nodes(&output), 2, "{output:?}");
+}
+
+#[test]
+fn node_list_in_quotes_is_refused_with_a_message_about_the_quotes() {
+    for list in ["'127.0.0.1:1','127.0.0.1:2'", "\"redis://:hidden@127.0.0.1:1,redis://127.0.0.1:2\""] {
+        let output = status_of_list(list);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(64), "{list}: {said}");
+        assert!(said.contains("remove the quotes") && !said.contains("commas"), "{list}: {said}");
+        assert!(!said.contains("hidden"), "{said}");
+    }
+}
+
+#[test]
+fn node_list_warns_only_if_a_comment_hides_a_later_node() {
+    for (list, warns) in [
+        ("127.0.0.1:1,#b,c", true),
+        ("127.0.0.1:1 # b:6379 redis://:hidden@c", true),
+        ("127.0.0.1:1,#b:6379,#c:6379", false),
+        ("127.0.0.1:1 # replaces b:6379, c:6379", false),
+        ("#b:6379,c:6379\n127.0.0.1:1, # first, for now", false),
+    ] {
+        let output = status_of_list(list);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((count_nodes(&output), said.contains("comments out")), (1, warns), "{list}: {said}");
+        assert!(!said.contains("hidden"), "{said}");
+    }
+}
+
+#[test]
+fn flock_timeout_option_gets_the_suggestion_to_use_wait() {
+    for line in [&["run", "--timeout", "5", "job", "--", "true"][..], &["run", "--timeout=5", "job", "true"]]
+    {
+        let said = said(line);
+        assert!(said.contains("'--wait'") && !said.contains("--at-most"), "{said}");
     }
 }
 
@@ -370,6 +426,18 @@ fn the_manual_has_a_page_for_each_action() {
         }
         assert!(!page.contains("watchdog(1)") && !page.contains("redlock\\-man"), "{page}");
     }
+}
+
+/// Runs `redlock status` with `list` in `REDLOCK_NODES`.
+fn status_of_list(list: &str) -> Output {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_redlock"));
+    command.args(["status", "--timeout", "10ms"]).env("REDLOCK_NODES", list);
+    command.output().expect("the command can be run")
+}
+
+/// Returns how many nodes `redlock status` has reported, all of which are unreachable.
+fn count_nodes(status: &Output) -> usize {
+    String::from_utf8_lossy(&status.stdout).matches(": no vote: ").count()
 }
 
 fn said(line: &[&str]) -> String {

@@ -151,6 +151,32 @@ fn a_node_that_refuses_writes_has_no_vote() {
 }
 
 #[test]
+fn trial_write_warns_if_it_is_not_permitted_and_works_with_a_permitted_name() {
+    let server = Server::start_with(&["--appendonly", "yes"]);
+    let user = "ACL SETUSER locker on >secret ~locks:* ~{locks:* +eval +get +set +del +pexpire +pttl +info";
+    server.command::<()>(&user.split(' ').collect::<Vec<_>>());
+    let status = |resource: &str| {
+        let url = format!("redis://locker:secret@{}", server.address());
+        CommandLine::bare(&format!("status --strict --timeout 20s --node {url} {resource}")).finish()
+    };
+    let ended = status("");
+    assert!(ended.code == 2 && ended.out.contains("cannot check whether it accepts writes"), "{ended:?}");
+    let ended = status("locks:monitoring");
+    assert_eq!(ended.code, 0, "{ended:?}");
+
+    server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]);
+    let ended = status("locks:monitoring");
+    assert!(ended.code == 69 && ended.out.contains("no vote: transient: OOM "), "{ended:?}");
+}
+
+#[test]
+fn append_only_warning_points_to_the_procedure_that_keeps_the_data() {
+    let ended = of_nodes(&[Server::start()], "");
+    assert!(ended.out.contains("\"A server that has data\" in docs/servers.md"), "{ended:?}");
+    assert!(include_str!("../../../../docs/servers.md").contains("# A server that has data\n"));
+}
+
+#[test]
 fn a_node_within_its_guard_votes_later() {
     let servers = Server::start_some(3);
     let ended = of_nodes(&servers, "--max-ttl 1h");
