@@ -99,10 +99,8 @@ impl Supervisor<'_> {
     /// Extends the lock once, so that the command is not started if it would have to be stopped halfway.
     ///
     /// A Redis user may be allowed to acquire a lock but not to extend it, for example if it may not run
-    /// scripts. Only a rejection is an error here, because later extensions may recover from other failures.
+    /// scripts. A missing quorum is not an error here, because a later extension may still succeed.
     async fn check_extension(&self, lock: &mut Lock) -> Result<(), Failure> {
-        // A server skips `PEXPIRE`, and its permission check, while the key still has its whole TTL.
-        sleep(Duration::from_millis(1)).await;
         match lock.extend(self.arguments.ttl()).await {
             Err(error @ Error::Rejected(_)) => {
                 let message = format!(
@@ -110,6 +108,9 @@ impl Supervisor<'_> {
                      grant +eval +get +pttl +pexpire to the Redis user"
                 );
                 Err(Failure::new(REJECTED, message))
+            }
+            Err(error @ Error::Lost(_)) => {
+                Err(Failure::new(LOST, format!("the command was not started: {error}")))
             }
             _ => Ok(()),
         }

@@ -91,7 +91,7 @@ const TIMEOUT_SHARE: u32 = 20;
 /// ... but not less than this ...
 pub(crate) const MIN_TIMEOUT: Duration = Duration::from_millis(50);
 /// ... and not more than this: even for a long TTL, no call should wait for a dead node for long.
-const MAX_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

@@ -6,7 +6,8 @@
 //!
 //! * One token is on a majority of the nodes.
 //! * One token has stayed on a node for a whole node timeout. A failed attempt removes its keys by then, so
-//!   the token belongs to a holder whose other keys are on nodes that we cannot reach.
+//!   the token belongs to a holder whose other keys are on nodes that we cannot reach. The wait is at most 2
+//!   s, so that a generous node timeout does not stall `try_lock`.
 //!
 //! Seeing the same token twice is not enough, because a distant client needs many of our round trips for one
 //! attempt.
@@ -20,6 +21,7 @@ use crate::{
         quorum::{LossReason, quorum},
         rivals::Holder,
     },
+    settings::MAX_TIMEOUT,
 };
 
 /// What one call has learned about the clients that compete with it.
@@ -62,7 +64,8 @@ impl SplitVotes {
         let oldest = tokens.iter().filter_map(seen_since).min();
         self.tokens = tokens.iter().map(|token| (*token, seen_since(token).unwrap_or(now))).collect();
 
-        let is_held = has_majority || oldest.is_some_and(|since| begun - since >= node_timeout);
+        let longest_attempt = node_timeout.min(MAX_TIMEOUT);
+        let is_held = has_majority || oldest.is_some_and(|since| begun - since >= longest_attempt);
         self.is_split = !is_held;
         self.found_holder |= is_held;
         match (oldest, has_majority) {
@@ -84,7 +87,7 @@ impl SplitVotes {
         }
         self.retries += 1;
         let round_trip = round_trip.max(MIN_ROUND_TRIP);
-        let longest = round_trip.saturating_mul(MAX_ROUND_TRIPS).max(node_timeout / 2);
+        let longest = round_trip.saturating_mul(MAX_ROUND_TRIPS).max(node_timeout.min(MAX_TIMEOUT) / 2);
         Some(round_trip.saturating_mul(2 << self.retries).min(longest))
     }
 

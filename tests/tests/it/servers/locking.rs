@@ -60,14 +60,16 @@ async fn several_resources_are_locked_all_or_not_at_all() {
     for name in ["a", "b"] {
         assert!(eventually(SOON, || everywhere(&servers, name, Some(token))).await, "{name}");
     }
-    let sets = || servers.iter().map(|server| server.calls("set")).collect::<Vec<_>>();
-    let before = sets();
+    let changes = || {
+        servers.iter().map(|server| server.info("persistence", "rdb_changes_since_last_save")).sum::<f64>()
+    };
+    let before = changes();
     for overlapping in [["b", "c"], ["c", "a"]] {
         let refused = theirs.try_lock(overlapping, TTL).await.unwrap_err();
         assert!(matches!(refused, Error::Contended(_)), "{refused}");
         assert!(everywhere(&servers, "c", None), "{overlapping:?}");
     }
-    assert_eq!(sets(), before, "written, and removed again");
+    assert_eq!(changes(), before, "a refused attempt must not write a key");
     let beside = theirs.try_lock(["c", "d"], TTL).await.unwrap();
 
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);

@@ -16,7 +16,7 @@ const AT_ONCE: usize = 20;
 async fn both_hold(servers: &[Server], old: &str, new: &str) -> usize {
     let manager = |list: &str| {
         let listed = list.bytes().map(|letter| &servers[usize::from(letter - b'a')]);
-        Adapter::RedisRs.manager(listed).node_timeout(TTL).build().unwrap()
+        Adapter::RedisRs.manager(listed).node_timeout(TTL).max_attempts(3).build().unwrap()
     };
     let (old, new) = (manager(old), manager(new));
     let attempt = async |number: usize| {

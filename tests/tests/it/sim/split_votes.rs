@@ -73,3 +73,14 @@ fn holder_with_a_majority_is_reported_after_one_round_trip() {
         assert_eq!(took, Duration::from_millis(40));
     });
 }
+
+#[test]
+fn holder_on_a_minority_is_reported_within_seconds_despite_a_long_node_timeout() {
+    Harness::new(3).test(async |harness| {
+        harness.nodes[0].shut_down();
+        harness.nodes[1].set("x", "holder", s(600));
+        let redlock = harness.builder().node_timeout(s(60)).build().unwrap();
+        let (result, took) = harness.timed(redlock.try_lock("x", s(600))).await;
+        assert!(matches!(result, Err(Error::Contended(_))) && took < s(4), "{result:?} after {took:?}");
+    });
+}
