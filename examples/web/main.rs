@@ -29,7 +29,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::post,
 };
-use redlock_redis_rs::{Error, Lease, MemoryBackend, RedisBackend, Redlock, TokioRuntime};
+use redlock_redis_rs::{Error, Lease, MemoryBackend, RedisBackend, Redlock, TokioRuntime, UnlockOutcome};
 use tokio::{net::TcpListener, time::sleep};
 
 /// One for the process: clones of `Redlock` share its connections.
@@ -73,12 +73,19 @@ async fn withdraw(State(bank): State<Bank>, Path(account): Path<String>, body: S
         // Clients wait instead of the service, so no queue of requests builds up here.
         .acquire_timeout(Duration::from_millis(100))
         .using(|lease| bank.withdraw(&account, amount, lease))
+        .with_outcome()
         .await;
     match booked {
-        Ok(Some(balance)) => format!("{balance}\n").into_response(),
+        // The lease looked valid, but the servers had lost the lock, so another withdrawal may have run at
+        // the same time.
+        Ok((Some(_), Ok(UnlockOutcome::NotHeld))) => {
+            failed("booked, but the lock was lost: check the account\n")
+        }
+        // The withdrawal is booked even if the release failed. The library retries the release in the background.
+        Ok((Some(balance), _)) => format!("{balance}\n").into_response(),
         Err(Error::Contended(_)) => later(StatusCode::LOCKED, "a withdrawal is under way\n"),
         Err(Error::NoQuorum(_)) => later(StatusCode::SERVICE_UNAVAILABLE, "cannot lock accounts now\n"),
-        Ok(None) | Err(Error::Lost(_)) => failed("the lock was lost: nothing was booked\n"),
+        Ok((None, _)) | Err(Error::Lost(_)) => failed("the lock was lost: nothing was booked\n"),
         // The details are for the log, not for the client.
         Err(_) => failed("cannot lock accounts\n"),
     }

@@ -102,6 +102,21 @@ async fn when_the_lock_is_lost_nothing_is_booked() {
 }
 
 #[tokio::test]
+async fn loss_that_only_the_release_notices_is_reported() {
+    // No extension is due during the check, so the lease still looks valid when the withdrawal is booked.
+    let service = Service::start(|bank| bank.ttl = Duration::from_secs(600)).await;
+    let lose = async {
+        while service.nodes.iter().any(|node| node.get("bank:account:7").is_none()) {
+            tokio::task::yield_now().await;
+        }
+        service.nodes.iter().for_each(MemoryBackend::clear);
+    };
+    let ((status, response), ()) = tokio::join!(withdraw(service.address, 7, "30"), lose);
+    assert!(status == 500 && response.contains("booked, but the lock was lost"), "{response}");
+    service.stop().await;
+}
+
+#[tokio::test]
 async fn a_shutdown_lets_the_booking_under_way_finish_and_leaves_no_lock() {
     let service = Service::start(|bank| bank.check = Duration::from_secs(1)).await;
     let under_way = tokio::spawn(withdraw(service.address, 7, "30"));

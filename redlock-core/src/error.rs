@@ -27,8 +27,9 @@ pub enum Error {
     /// So many nodes reject the request that no quorum is left: fix the configuration. Retries do not help.
     #[error("rejected by the nodes for {} ({_0})", .0.resources)]
     Rejected(Box<RoundReport>),
-    /// The lock is no longer yours: stop the work that it guards.
-    #[error("the lock on {} is lost ({})", .0.resources, Why(.0))]
+    /// You no longer hold the lock, so stop the work that it protects. [`Error::loss_cause`] says why it was
+    /// lost.
+    #[error("the lock on {} is lost{}", .0.resources, Why(.0))]
     Lost(Box<RoundReport>),
     /// The request is invalid; nothing was sent.
     #[error("invalid request: {0}")]
@@ -38,11 +39,6 @@ pub enum Error {
 const SPLIT_VOTE: &str = ": competing clients split the vote, and none of them was seen to hold the lock";
 
 impl Error {
-    /// A lock whose validity has ended, without a request to any node.
-    pub(crate) fn lapsed(resources: Resources) -> Self {
-        Self::Lost(LostRound::lapsed().report(&resources))
-    }
-
     /// The error of a call that was refused, with what is known of the keys.
     pub(crate) fn refused(self, refusal: Refusal) -> Self {
         match self {
@@ -80,6 +76,12 @@ impl Error {
         }
     }
 
+    /// Returns why the lock was lost, or `None` if this is not [`Error::Lost`].
+    #[must_use]
+    pub fn loss_cause(&self) -> Option<LossCause> {
+        self.report()?.loss_cause
+    }
+
     /// The reply of every node; `None` for [`Error::InvalidRequest`].
     #[must_use]
     pub fn report(&self) -> Option<&RoundReport> {
@@ -93,14 +95,39 @@ impl Error {
     }
 }
 
+/// The reason for an [`Error::Lost`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum LossCause {
+    /// The lock's [`max_hold`](crate::LockRequest::max_hold) has passed.
+    MaxHold,
+    /// The servers replied that they no longer have the lock's keys, for example after a flush or a restart.
+    KeysGone,
+    /// No quorum confirmed an extension before the lock expired. The error's report has the servers' replies.
+    NoQuorum,
+    /// The lock expired although no extension had failed. Either it was never extended, or the process was
+    /// stalled.
+    Expired,
+}
+
+impl fmt::Display for LossCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::MaxHold => "its maximum hold time has passed",
+            Self::KeysGone => "the servers no longer have its keys",
+            Self::NoQuorum => "no quorum of servers extended it before it expired",
+            Self::Expired => "it expired before it was extended",
+        })
+    }
+}
+
 /// The replies of the nodes in the last attempt of a failed call.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct RoundReport {
     /// The resources of the call.
     pub resources: Resources,
-    /// The number of attempts of the failed call. It is zero when there was none: the lock had lapsed
-    /// before, or during the routine of [`using`](crate::Redlock::using).
+    /// The number of attempts of the failed call. It is zero if a lock was lost without a failed extension.
     pub attempts: u32,
     /// The replies to the last attempt, in the order of the nodes; without one, they are empty.
     pub replies: Vec<NodeReply>,
@@ -109,6 +136,7 @@ pub struct RoundReport {
     /// no node names one before the call has to end.
     pub holder: Option<Holder>,
     pub(crate) refusal: Refusal,
+    loss_cause: Option<LossCause>,
 }
 
 /// What is known of the keys of a call that was refused, beside the replies.
@@ -186,7 +214,21 @@ impl LostRound {
     pub(crate) fn report(self, resources: &Resources) -> Box<RoundReport> {
         let resources = resources.clone();
         let (attempts, replies) = (self.attempts, self.replies);
-        Box::new(RoundReport { resources, attempts, replies, holder: None, refusal: Refusal::default() })
+        Box::new(RoundReport {
+            resources,
+            attempts,
+            replies,
+            holder: None,
+            refusal: Refusal::default(),
+            loss_cause: None,
+        })
+    }
+
+    /// Returns the error for a lock that was lost for this reason.
+    pub(crate) fn into_loss(self, resources: &Resources, cause: LossCause) -> Error {
+        let mut report = self.report(resources);
+        report.loss_cause = Some(cause);
+        Error::Lost(report)
     }
 
     /// The error of a call that locks.
@@ -201,7 +243,7 @@ impl LostRound {
     /// The error of a call on a lock that is, or was, held.
     pub(crate) fn into_holder_error(self, resources: &Resources) -> Error {
         match self.reason {
-            _ if self.no_quorum_holds => Error::Lost(self.report(resources)),
+            _ if self.no_quorum_holds => self.into_loss(resources, LossCause::KeysGone),
             LossReason::Rejected => Error::Rejected(self.report(resources)),
             // A quorum replied, but without a decision: it depends on the silent nodes.
             LossReason::Refused | LossReason::NoQuorum => Error::NoQuorum(self.report(resources)),
@@ -209,18 +251,24 @@ impl LostRound {
     }
 }
 
-/// How a lock was lost: without a request, its time was over.
+/// Prints the cause of a loss, followed by the replies to the last extension if there are any.
 struct Why<'a>(&'a RoundReport);
 
 impl fmt::Display for Why<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.0.attempts == 0 { f.write_str("its validity had run out") } else { self.0.fmt(f) }
+        if let Some(cause) = self.0.loss_cause {
+            write!(f, ": {cause}")?;
+        }
+        if self.0.replies.is_empty() { Ok(()) } else { write!(f, " ({})", self.0) }
     }
 }
 
 /// `"a" (4 attempts; node 0: refused)`, as an error that leaves `main` is printed with it.
 impl fmt::Debug for RoundReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.loss_cause.is_some() {
+            return write!(f, "{}{}", self.resources, Why(self));
+        }
         write!(f, "{}{} ({self})", self.resources, Told(self))
     }
 }

@@ -47,7 +47,7 @@ pub use self::runtime::{NoRuntime, TokioRuntime};
 pub use self::node::*;
 pub use self::{
     error::{
-        Error, RoundReport,
+        Error, LossCause, RoundReport,
         reply::{NodeOutcome, NodeReply},
     },
     invalid::{ConfigError, InvalidRequest},

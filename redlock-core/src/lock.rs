@@ -69,7 +69,8 @@ impl Lock {
             // Calls that want the lock alone go on asking the nodes, as more readers may come.
             ticket.won(start, valid_until);
         }
-        let state = LeaseState::new(nodes.clone(), claim, start, valid_until, ticket, fence);
+        let max_hold_end = until.as_ref().and_then(|until| until.max);
+        let state = LeaseState::new(nodes.clone(), claim, start, valid_until, max_hold_end, ticket, fence);
         Self { state: Share::of_owner(state), ttl, attempts: 1, took, replies, until, armed: true }
     }
 
@@ -210,6 +211,15 @@ impl Lock {
         release(&self.state, self.hold_until(|until| until.min)).await
     }
 
+    /// Asks the nodes whether the lock is still held, and then drops it, so that its last lease releases it.
+    pub(crate) async fn check_and_drop(self) -> Result<UnlockOutcome, Error> {
+        match self.state.extend_within(self.ttl, Duration::MAX, self.hold_until(|until| until.max)).await {
+            Ok(()) => Ok(UnlockOutcome::Deferred),
+            Err(Error::Lost(_)) => Ok(UnlockOutcome::NotHeld),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Ends the lock without releasing it: its keys stay until their TTL ends.
     pub fn forget(mut self) {
         self.armed = false;
@@ -298,6 +308,10 @@ pub enum UnlockOutcome {
         /// the drift allowance, or by up to a TTL on a server that could not be reached.
         remaining: Duration,
     },
+    /// A quorum still held the lock, but a task has a clone of its [`Lease`], so the lock is released when
+    /// the last clone is dropped. Only [`LockRequest::with_outcome`](crate::LockRequest::with_outcome)
+    /// returns this.
+    Deferred,
 }
 
 /// A lock that is held, but not by this process. Anyone who knows its token can take, extend and release the
@@ -402,7 +416,7 @@ async fn release(state: &LeaseState, min: Option<Instant>) -> Result<UnlockOutco
     let (telemetry, clock) = (nodes.telemetry(), &**nodes.runtime());
     let call = Call::begin(telemetry, Kind::Unlock, clock, &claim.resources, Some(&claim.token));
     call.watch(release, |outcome| match outcome {
-        UnlockOutcome::Released => Outcome::Released,
+        UnlockOutcome::Released | UnlockOutcome::Deferred => Outcome::Released,
         UnlockOutcome::NotHeld => Outcome::NotHeld,
         UnlockOutcome::Kept { .. } => Outcome::Kept,
     })

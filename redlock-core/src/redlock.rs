@@ -4,7 +4,7 @@ use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use crate::{
     backend::note::Note,
-    error::Error,
+    error::{Error, LossCause, LostRound},
     invalid::InvalidRequest,
     lock::{Lock, LockParts, UnlockOutcome, hold::HoldLimits, lease::Lease},
     manager::Manager,
@@ -136,13 +136,16 @@ impl Redlock {
     ///
     /// Await the request, or change options for this call first, as for [`lock`](Self::lock).
     ///
-    /// A background task extends the lock: on a runtime with several threads it continues while the routine
-    /// blocks. A routine that completes always returns its result, even if the lock was lost meanwhile or
-    /// cannot be released. A routine that has to know checks its [`Lease`] before it commits.
+    /// A background task extends the lock. That task needs a free worker thread: if all of the runtime's
+    /// threads are blocked for longer than the remaining validity, the lock is lost.
     ///
-    /// Threads and tasks that the routine starts may go on when it has ended. Give each a clone of the lease, and
-    /// let it end when that is over: nobody else gets the lock before all clones have been dropped, or the TTL
-    /// has ended.
+    /// If the closure completes, `using` returns its value, even if the lock was lost in the meantime or
+    /// cannot be released. Use [`with_outcome`](LockRequest::with_outcome) to learn whether you still held
+    /// the lock at the end.
+    ///
+    /// Threads and tasks that the closure starts can outlive it. Give each of them a clone of the [`Lease`],
+    /// and have it stop when the lease becomes invalid. Other clients cannot acquire the lock until every
+    /// clone has been dropped or the TTL has expired.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -185,13 +188,15 @@ impl Redlock {
         self.lock(resources, ttl).using(routine)
     }
 
-    /// Completes when nothing runs in the background any more: the releases of dropped locks and of calls that
-    /// got none, and requests to nodes that are slower than the others. Await it at the end of a program that
-    /// drops locks, since its runtime ends with `main`, and a lock without a release stays for its TTL.
-    /// [`Lock::unlock`] needs it only for the nodes that reply last.
+    /// Waits until the releases that run in the background have reached the servers.
     ///
-    /// It waits for no lock that is held, and with a node that does not reply, for its timeout: each
-    /// release has been tried once then. Later, it would be tried again until its keys have expired.
+    /// Await this before your program exits. Dropping a lock or cancelling a call releases its keys in the
+    /// background, and a release that is cut off by the end of `main` leaves the lock in place until its TTL
+    /// expires. If a task still has the [`Lease`] of a dropped lock, `idle` also waits for that task to drop
+    /// it, and for the release that follows.
+    ///
+    /// `idle` does not wait for locks that are still held, or for the retries of a release that has failed.
+    /// It returns after five node timeouts at the latest, which is 10 s by default.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -283,11 +288,10 @@ impl Redlock {
         }
         let start = nodes.now();
         let asked = ttl.max(nodes.drift().ttl_for(parts.remaining.min(MAX_TTL), longest));
-        let asked = match parts.max_hold {
-            // The rest of the longest hold may be too short for a TTL: then the lock is over.
-            Some(left) => nodes.ttl(asked.get().min(left)).map_err(|_| Error::lapsed(resources.clone()))?,
-            None => asked,
-        };
+        if parts.max_hold.is_some_and(|left| nodes.ttl(left.min(asked.get())).is_err()) {
+            // Too little of the maximum hold remains for a valid lock.
+            return Err(LostRound::lapsed().into_loss(&resources, LossCause::MaxHold));
+        }
         let asked = least.map_or(asked, |least| least.max(asked));
         let old = Claim::handed_over(resources, parts.token.clone(), longest, nodes.len());
         let old = old.sharing(parts.shared);

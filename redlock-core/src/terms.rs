@@ -91,7 +91,7 @@ impl Terms {
         options: &Options,
     ) -> Result<Self, InvalidRequest> {
         resources.validate()?;
-        let ttl = nodes.ttl(options.hold.shorten(ttl))?;
+        let ttl = options.hold.ttl(nodes.settings(), ttl)?;
         let asked = options.hold.cover(nodes.settings(), ttl)?;
         options.check(nodes)?;
         Ok(Self {

@@ -34,10 +34,10 @@ pub use redlock_core::{
 };
 pub use redlock_core::{
     BackendError, BackendErrorKind, BoxFuture, ConfigError, Error, FencedRegister, InvalidRequest,
-    InvalidToken, KeepAlive, Lease, Lock, LockBackend, LockParts, LockRequest, MAX_TTL, MemoryBackend,
-    NoRuntime, NodeOutcome, NodeReply, PerRuntime, Redlock, RedlockBuilder, Resources, RoundReport, Runtime,
-    Semaphore, StaleFence, Token, TokioRuntime, UnlockOutcome, Using, UsingFuture, async_trait, node,
-    node_url,
+    InvalidToken, KeepAlive, Lease, Lock, LockBackend, LockParts, LockRequest, LossCause, MAX_TTL,
+    MemoryBackend, NoRuntime, NodeOutcome, NodeReply, PerRuntime, Redlock, RedlockBuilder, Resources,
+    RoundReport, Runtime, Semaphore, StaleFence, Token, TokioRuntime, UnlockOutcome, Using, UsingFuture,
+    async_trait, node, node_url,
 };
 
 pub use self::{

@@ -58,9 +58,9 @@ pub use redlock_core::{
 };
 pub use redlock_core::{
     BackendError, BackendErrorKind, BoxFuture, ConfigError, Error, FencedRegister, InvalidRequest,
-    InvalidToken, KeepAlive, Lease, Lock, LockBackend, LockParts, LockRequest, MAX_TTL, MemoryBackend,
-    NodeOutcome, NodeReply, PerRuntime, Redlock, RedlockBuilder, Resources, RoundReport, Runtime, Semaphore,
-    StaleFence, Token, UnlockOutcome, Using, UsingFuture, async_trait, node, node_url,
+    InvalidToken, KeepAlive, Lease, Lock, LockBackend, LockParts, LockRequest, LossCause, MAX_TTL,
+    MemoryBackend, NodeOutcome, NodeReply, PerRuntime, Redlock, RedlockBuilder, Resources, RoundReport,
+    Runtime, Semaphore, StaleFence, Token, UnlockOutcome, Using, UsingFuture, async_trait, node, node_url,
 };
 #[cfg(feature = "tokio")]
 pub use redlock_core::{NoRuntime, TokioRuntime};

@@ -16,9 +16,19 @@ pub(crate) struct HoldLimits {
 }
 
 impl HoldLimits {
-    /// A TTL that is no longer than the maximum.
-    pub(crate) fn shorten(self, ttl: Duration) -> Duration {
-        self.max.map_or(ttl, |max| ttl.min(max))
+    /// Validates the TTL of a request.
+    ///
+    /// The maximum hold ends only the lease. The keys get the whole TTL, so that they still exclude other
+    /// clients while the work is stopping. The maximum replaces the TTL only if that TTL would be too long to
+    /// be valid.
+    pub(crate) fn ttl(self, settings: &Settings, ttl: Duration) -> Result<Ttl, InvalidRequest> {
+        let first_validity = settings.ttl(self.max.map_or(ttl, |max| ttl.min(max)))?;
+        Ok(settings.ttl(ttl).unwrap_or(first_validity))
+    }
+
+    /// Returns for how long a lock is valid if its keys have this validity and it is not extended.
+    pub(crate) fn limit(self, validity: Duration) -> Duration {
+        self.max.map_or(validity, |max| validity.min(max))
     }
 
     /// The TTL that the nodes are asked for in place of `ttl`: longer, if the validity would not last for the
@@ -55,7 +65,7 @@ pub(crate) struct HoldUntil {
 }
 
 impl HoldUntil {
-    /// The end of a validity that may be a little longer than the maximum, as the TTL for the minimum is.
+    /// Limits the end of a validity to the end of the maximum hold.
     pub(crate) fn cut(&self, valid_until: Instant) -> Instant {
         self.max.map_or(valid_until, |max| max.min(valid_until))
     }

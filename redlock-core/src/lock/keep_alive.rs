@@ -39,10 +39,10 @@ impl KeepAlive {
         let nodes = &state.nodes;
         let renewal = Renewal::new(lock.ttl(), nodes.drift(), lock.hold_until(|until| until.max));
         let deadline = state.valid_until();
-        let (now, won) = (nodes.now(), deadline - nodes.drift().validity(lock.ttl()));
+        let (now, won) = (nodes.now(), state.confirmed());
         let due = renewal.first(now, won, |max| nodes.draw(max));
         let next = Next { due, deadline, load: Load::Light };
-        let entry = nodes.extenders.get().keep(state.lock(), renewal, next);
+        let entry = nodes.extenders.get_or_borrow(|| false).keep(state.lock(), renewal, next);
         Self { _entry: entry, lock }
     }
 
@@ -110,7 +110,7 @@ impl Extendable for LeaseState {
         Box::pin(async move {
             let nodes = &self.nodes;
             let start = nodes.now();
-            let ttl = renewal.ttl(start).and_then(|ttl| nodes.ttl(ttl).ok())?;
+            let ttl = renewal.ttl(start)?;
             let left = self.valid_until().saturating_duration_since(start);
             let extended = self.extend_within(ttl, renewal.timeout(left), renewal.until()).await;
             let due = match &extended {

@@ -1,12 +1,12 @@
 //! A held lock: until when it is valid, how it ends, and a view of it for the code that it guards.
 
 use std::{
-    fmt,
+    fmt, mem,
     num::NonZeroU64,
     ops::Deref,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -14,7 +14,7 @@ use std::{
 use futures_util::future::{Either, select};
 
 use crate::{
-    error::{Error, LostRound},
+    error::{Error, LossCause, LostRound},
     lock::latch::Latch,
     queue::Ticket,
     resources::Resources,
@@ -119,8 +119,11 @@ impl Deref for Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        if self.shares.fetch_sub(1, Ordering::AcqRel) == 1 && self.is_dropped.load(Ordering::Relaxed) {
-            self.release_in_background();
+        if self.shares.fetch_sub(1, Ordering::AcqRel) == 1 {
+            let pending_release = self.state().pending_release.take();
+            if pending_release.is_some() {
+                self.release_in_background();
+            }
         }
     }
 }
@@ -137,8 +140,6 @@ pub(crate) struct LeaseState {
     over: Latch,
     /// How many have a part in the lock.
     shares: AtomicUsize,
-    /// Whether the owner has dropped the lock, which is to be released.
-    is_dropped: AtomicBool,
     /// Those who wait in this process for the lock are behind it.
     ticket: Mutex<Ticket>,
     telemetry: LockTelemetry,
@@ -156,13 +157,22 @@ impl fmt::Debug for LeaseState {
     }
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct Validity {
     valid_until: Instant,
+    /// When the last successful acquire or extension began.
+    confirmed: Instant,
     /// Released, or known to be lost. It never changes back.
     over: bool,
+    /// Whether `valid_until` is the end of the maximum hold.
+    ends_at_max_hold: bool,
+    /// The last extension, if it failed while the lease was still valid. It explains a later loss.
+    failed_extension: Option<Box<LostRound>>,
     /// The end of the minimum hold, if the lease was ended before it while it was still valid.
     kept_until: Option<Instant>,
+    /// Set once the owner has dropped the lock. It makes `Redlock::idle` wait until the last lease has
+    /// released it.
+    pending_release: Option<Arc<()>>,
 }
 
 impl LeaseState {
@@ -171,14 +181,23 @@ impl LeaseState {
         claim: Arc<Claim>,
         since: Instant,
         valid_until: Instant,
+        max_hold_end: Option<Instant>,
         ticket: Ticket,
         fence: Option<NonZeroU64>,
     ) -> Self {
-        let state = Mutex::new(Validity { valid_until, over: false, kept_until: None });
+        let state = Mutex::new(Validity {
+            valid_until,
+            confirmed: since,
+            over: false,
+            ends_at_max_hold: max_hold_end == Some(valid_until),
+            failed_extension: None,
+            kept_until: None,
+            pending_release: None,
+        });
         let telemetry = LockTelemetry::begin(nodes.telemetry(), &**nodes.runtime());
         let (over, ticket) = (Latch::default(), Mutex::new(ticket));
-        let (shares, is_dropped) = (AtomicUsize::new(1), AtomicBool::new(false));
-        Self { nodes, claim, since, fence, state, over, shares, is_dropped, ticket, telemetry }
+        let shares = AtomicUsize::new(1);
+        Self { nodes, claim, since, fence, state, over, shares, ticket, telemetry }
     }
 
     /// The remaining validity; `None` when it has ended or the lease is over.
@@ -196,32 +215,47 @@ impl LeaseState {
         self.state().valid_until
     }
 
+    /// Returns when the last successful acquire or extension began.
+    pub(crate) fn confirmed(&self) -> Instant {
+        self.state().confirmed
+    }
+
+    /// Returns the error for a lease that is no longer valid, with the cause of the loss.
+    pub(crate) fn loss(&self) -> Error {
+        let state = self.state();
+        let (cause, round) = match state.failed_extension.as_deref() {
+            Some(failed) if failed.no_quorum_holds => (LossCause::KeysGone, failed.clone()),
+            _ if state.ends_at_max_hold => (LossCause::MaxHold, LostRound::lapsed()),
+            Some(failed) => (LossCause::NoQuorum, failed.clone()),
+            None => (LossCause::Expired, LostRound::lapsed()),
+        };
+        round.into_loss(&self.claim.resources, cause)
+    }
+
     /// Ends the lease in this process: it is released, lost, or handed over. Returns whether it was still
     /// valid.
     pub(crate) fn end(&self) -> bool {
         let disputed = self.claim.ledger.close();
-        let before = {
+        let (was_over, valid_until) = {
             let mut state = self.state();
-            let before = *state;
-            state.over = true;
-            before
+            (mem::replace(&mut state.over, true), state.valid_until)
         };
         self.over.set();
-        if before.over {
+        if was_over {
             return false;
         }
         let (Claim { resources, token, shared, .. }, now) = (&*self.claim, self.nodes.now());
         if !shared {
             self.ticket().rivals(|rivals| rivals.released(disputed, self.since, now));
         }
-        self.telemetry.ended(self.nodes.telemetry(), now, resources, token, before.valid_until);
-        now < before.valid_until
+        self.telemetry.ended(self.nodes.telemetry(), now, resources, token, valid_until);
+        now < valid_until
     }
 
     /// Ends the lease, and lets the last [`Share`] release the lock.
     pub(crate) fn end_by_drop(&self) {
         self.end();
-        self.is_dropped.store(true, Ordering::Relaxed);
+        self.state().pending_release = Some(self.nodes.settings().background.clone());
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -324,26 +358,40 @@ impl LeaseState {
         } else {
             Err(LostRound::lapsed())
         };
-        let cut = |valid_until: Instant| most.map_or(valid_until, |most| most.min(valid_until));
-        let lost = match extended {
-            Ok((valid_until, _)) if self.extend_to(cut(valid_until)) => {
+        let failed = match extended {
+            Ok((valid_until, _))
+                if self.extend_to(most.map_or(valid_until, |most| most.min(valid_until))) =>
+            {
+                self.record_success(start, most);
                 self.ticket().stay(self.valid_until());
                 annotation::write(&self.nodes, &self.claim).await;
                 return Ok(());
             }
             Ok((_, replies)) => LostRound { attempts: 1, replies, ..LostRound::lapsed() },
-            Err(lost) => lost,
+            Err(failed) => failed,
         };
-        let lapsed = self.remaining().is_none();
-        if lost.no_quorum_holds || lapsed {
-            if !lapsed {
-                self.report_lost(Loss::Gone);
+        if self.remaining().is_some() {
+            self.state().failed_extension = Some(Box::new(failed.clone()));
+            if !failed.no_quorum_holds {
+                return Err(failed.into_holder_error(&self.claim.resources));
             }
-            self.end();
-            drop(self.take_ticket());
-            return Err(Error::Lost(lost.report(&self.claim.resources)));
+            self.report_lost(Loss::Gone);
+        } else if !failed.no_quorum_holds {
+            // The validity ended during this extension, so its replies matter unless an earlier failure had more time.
+            self.state().failed_extension.get_or_insert_with(|| Box::new(failed));
         }
-        Err(lost.into_holder_error(&self.claim.resources))
+        self.end();
+        drop(self.take_ticket());
+        Err(self.loss())
+    }
+
+    /// Records that an extension that began at `start` has succeeded, so that earlier failures explain no
+    /// later loss.
+    fn record_success(&self, start: Instant, max_hold_end: Option<Instant>) {
+        let mut state = self.state();
+        state.confirmed = start;
+        state.ends_at_max_hold = max_hold_end == Some(state.valid_until);
+        state.failed_extension = None;
     }
 
     /// Moves the deadline, unless it has passed: a lost lease stays lost.
@@ -382,7 +430,7 @@ mod tests {
         let claim = nodes.claim("a".into(), nodes.ttl(TTL).unwrap(), None, false);
         let valid_until = nodes.now() + TTL;
         let ticket = Arc::<Waiters>::default().ticket(&claim.resources, false);
-        LeaseState::new(nodes.clone(), claim, nodes.now(), valid_until, ticket, None)
+        LeaseState::new(nodes.clone(), claim, nodes.now(), valid_until, None, ticket, None)
     }
 
     #[test]

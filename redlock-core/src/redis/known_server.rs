@@ -32,8 +32,6 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct KnownServer {
     known: Mutex<Known>,
-    /// To ask, for those who need no answer of their own.
-    turn: futures_util::lock::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -119,7 +117,7 @@ impl KnownServer {
     /// That of another connection of the node.
     pub(super) fn successor(&self) -> Arc<Self> {
         let known = Known { node: self.known().node.clone(), ..Known::default() };
-        Arc::new(Self { known: Mutex::new(known), ..Self::default() })
+        Arc::new(Self { known: Mutex::new(known) })
     }
 
     /// What the server has revealed.
@@ -225,7 +223,6 @@ impl KnownServer {
         let (request, before) = (pin!(request), present());
         let asks = self.known().takes_turn();
         let reply = if asks {
-            let _turn = self.turn.try_lock();
             let (reply, told) = rarely(join(request, ask())).await;
             if reply.is_ok() || told.is_ok() {
                 self.known().learn(told);
@@ -237,13 +234,11 @@ impl KnownServer {
         let server = present();
         let reply = reply.map_err(|error| server.explain(error))?;
         let was_asked = asks && Arc::ptr_eq(&before, &server);
-        if !was_asked && server.known().answer.is_none() {
-            // Many may have waited for the connection, and one question is enough for them.
-            let _turn = server.turn.lock().await;
-            if server.known().is_due() {
-                let told = rarely(ask()).await;
-                server.known().learn(told);
-            }
+        // Another request may be probing the server already, but its caller may have stopped polling it.
+        // Waiting for that probe could stall this request, so it sends its own.
+        if !was_asked && server.known().is_due() {
+            let told = rarely(ask()).await;
+            server.known().learn(told);
         }
         Ok(reply)
     }

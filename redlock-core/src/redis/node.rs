@@ -27,9 +27,9 @@ use crate::{
 
 /// A Redis or Valkey server as a node, over a client library that connects and sends.
 ///
-/// Each runtime of tokio has a connection of its own: a connection makes no progress while nobody drives its
-/// runtime, or while all threads of that compute, and it ends with the runtime. All others share one. Clones
-/// share the connections.
+/// Each tokio runtime gets a separate connection, because a connection stalls while its runtime is blocked
+/// and closes when its runtime shuts down. Callers on other runtimes share one more connection. Clones of a
+/// node share all of them.
 pub struct Node<C: ClientConnection> {
     links: Arc<PerRuntime<Link<C>>>,
     name: Option<Arc<str>>,
@@ -70,13 +70,20 @@ impl<C: ClientConnection> Node<C> {
         self
     }
 
+    /// Returns the connection for the caller's runtime. If the client library also runs outside tokio, for
+    /// example on smol, callers there get a separate connection, so that they do not stall while tokio is
+    /// blocked.
+    fn link(&self) -> Arc<Link<C>> {
+        self.links.get_or_borrow(|| C::runtime().is_none())
+    }
+
     fn call<'a>(
         &self,
         timeout: Duration,
         is_cut_off: bool,
         counts_for: Option<&'a Resources>,
     ) -> Call<'a, C> {
-        Call { link: self.links.get(), deadline: Deadline::after(timeout), is_cut_off, counts_for }
+        Call { link: self.link(), deadline: Deadline::after(timeout), is_cut_off, counts_for }
     }
 }
 
@@ -195,7 +202,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     /// Rejected over a connection of the user's, and to a Cluster.
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
-        let link = self.links.get();
+        let link = self.link();
         match (&link.watcher, C::runtime()) {
             (Some(watcher), Some(runtime)) => watcher.watch(&runtime, request).await,
             _ => Err(BackendError::new(BackendErrorKind::Rejected, "this connection cannot watch keys")),
@@ -205,12 +212,12 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     /// A request that waited in vain for a connection fails with the reason: the pause before the next
     /// attempt may be longer than the timeout.
     fn timed_out(&self, timeout: Duration) -> BackendError {
-        self.links.get().timed_out(timeout)
+        self.link().timed_out(timeout)
     }
 
     /// Over a connection of the user's, always.
     fn has_connected(&self) -> bool {
-        self.links.get().has_connected()
+        self.link().has_connected()
     }
 
     fn name(&self) -> Option<&str> {
@@ -219,12 +226,12 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     /// Known for a connection that this node makes to a server.
     fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.links.get().server(|server| server.info())
+        self.link().server(|server| server.info())
     }
 
     /// Known for a connection that this node makes to a server, if the user may call `INFO`.
     fn uptime(&self) -> Result<Duration, BackendError> {
-        let link = self.links.get();
+        let link = self.link();
         let why_not = match (link.leads_to, link.is_given()) {
             (_, true) => "the server of this connection has been running: open the node by its URL",
             (LeadsTo::Cluster, _) => "a Cluster's servers have been running: lock on single servers",

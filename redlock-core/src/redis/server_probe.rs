@@ -229,27 +229,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn of_many_requests_that_wait_for_a_connection_one_asks() {
-        let (probe, number, asked) = (ServerProbe::new(), AtomicU64::new(1), AtomicU32::new(0));
-        let request = |_| {
-            let connection = || number.load(Ordering::Relaxed);
-            let ask = async || {
-                asked.fetch_add(1, Ordering::Relaxed);
-                yield_now().await;
-                Ok(Some(answer_of(ID)))
-            };
-            let (probe, number) = (&probe, &number);
-            async move {
-                let made = async {
-                    number.store(2, Ordering::Relaxed);
-                    Ok(())
-                };
-                probe.along_with(connection, ask, made).await.map(|()| probe.server(2).is_some())
-            }
+    async fn stalled_probe_does_not_block_other_requests() {
+        let (probe, asked) = (ServerProbe::new(), AtomicU32::new(0));
+        let stalled = probe.along_with(|| 1, std::future::pending, async { Ok(()) });
+        let mut stalled = std::pin::pin!(stalled);
+        assert!(futures_util::FutureExt::now_or_never(stalled.as_mut()).is_none());
+
+        let ask = async || {
+            asked.fetch_add(1, Ordering::Relaxed);
+            Ok(Some(answer_of(ID)))
         };
-        let known = join_all((0..500).map(request)).await;
-        assert!(known.into_iter().all(|known| known.is_ok_and(|known| known)));
-        assert!(asked.into_inner() <= 2, "one over each connection");
+        let requests = join_all((0..500).map(|_| probe.along_with(|| 1, ask, async { Ok(()) })));
+        assert!(futures_util::FutureExt::now_or_never(requests).is_some());
+        assert!(probe.server(1).is_some());
+        assert_eq!(asked.into_inner(), 1, "the first answer serves the later requests");
     }
 
     #[tokio::test]

@@ -18,6 +18,9 @@ pub(crate) async fn acquire(manager: &Manager, terms: &Terms) -> Result<Lock, Er
     // before the next call has its turn.
     let mut waiting = Waiting::for_turn(manager, terms).await;
     loop {
+        for release in manager.nodes.releases_ahead_of(&terms.resources) {
+            release.start().await;
+        }
         match attempt(&manager.nodes, terms, waiting.begin()).await {
             Ok(won) => {
                 let ticket = waiting.won(won.took);
@@ -38,7 +41,7 @@ async fn attempt(
 ) -> Result<WonRound, (Rollback, LostRound)> {
     // 1. The time before the first request: each key lives for its TTL from here, less the drift of clocks.
     let start = nodes.now();
-    let valid_until = start + nodes.drift().validity(terms.asked);
+    let valid_until = start + terms.hold.limit(nodes.drift().validity(terms.asked));
     // 2. All nodes are asked at once, with a token that no other attempt has.
     let mut round = AcquireRound::new(nodes, terms.claim(nodes), terms.fenced, bounds);
     // 3. and 4. A majority has to grant it while it is valid, and to agree on a fencing token if one is wanted.

@@ -133,9 +133,14 @@ impl<R> LockRequest<R> {
         self
     }
 
-    /// The longest time that [`using`](LockRequest::using) and [`Lock::keep_alive`] hold the lock, counted
-    /// from the attempt that won it. It shortens a longer TTL. [`Lock::extend`] may exceed it. The default is
-    /// no bound.
+    /// Sets the longest time for which the lock is valid, counted from the attempt that acquired it. There is
+    /// no limit by default.
+    ///
+    /// Use this to stop a job that hangs. When the time has passed, every [`Lease`](crate::Lease) becomes
+    /// invalid, [`Lock::keep_alive`] stops extending the lock, and [`using`](LockRequest::using) cancels its
+    /// closure and returns [`Error::Lost`]. Other clients can acquire the lock once it and all of its leases
+    /// have been dropped, or once its TTL has expired. An explicit call to [`Lock::extend`] may exceed the
+    /// limit.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.options.hold.max = Some(max_hold);
         self

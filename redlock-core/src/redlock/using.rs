@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    future::{Future, IntoFuture},
+    future::{Future, IntoFuture, poll_fn, ready},
     mem,
     pin::Pin,
     task::{Context, Poll},
@@ -11,7 +11,7 @@ use std::{
 use futures_util::future::BoxFuture;
 
 use crate::{
-    error::{Error, LostRound},
+    error::Error,
     lock::{Lock, UnlockOutcome, keep_alive::KeepAlive, lease::Lease},
     redlock::request::LockRequest,
 };
@@ -31,6 +31,50 @@ impl LockRequest {
         Fut: Future,
     {
         self.with_routine(Using { routine })
+    }
+}
+
+impl<F, Fut> LockRequest<Using<F>>
+where
+    F: FnOnce(Lease) -> Fut,
+    Fut: Future,
+{
+    /// Runs the closure under the lock, and returns its value together with the result of the release.
+    ///
+    /// Awaiting the request directly returns `Ok` whenever the closure completes, even if the lock was lost
+    /// shortly before. The release asks the servers, so its result tells you whether you held the lock until
+    /// the end. Call this method last, after any options.
+    ///
+    /// If a task still has a clone of the [`Lease`] when the closure completes, the lock cannot be released
+    /// yet. This method then extends the lock once to check that it is still held, and returns
+    /// [`UnlockOutcome::Deferred`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use redlock_core::UnlockOutcome;
+    ///
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let job = redlock.using("import", Duration::from_secs(10), |_lease| async { 42 });
+    /// let (rows, release) = job.with_outcome().await?;
+    /// match release {
+    ///     Ok(UnlockOutcome::NotHeld) => eprintln!("imported {rows} rows, but the lock was lost"),
+    ///     Ok(_) => println!("imported {rows} rows"),
+    ///     Err(error) => eprintln!("imported {rows} rows, but cannot confirm the lock: {error}"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The outer error is the same as for [`Redlock::using`](crate::Redlock::using), and means that the
+    /// closure did not complete. The inner error is the same as for [`Lock::unlock`].
+    #[allow(clippy::future_not_send, reason = "the future is `Send` whenever the closure and its future are")]
+    pub async fn with_outcome(self) -> Result<(Fut::Output, Result<UnlockOutcome, Error>), Error> {
+        let mut future = self.into_future();
+        poll_fn(|cx| future.poll_stages(cx, |lock| Box::pin(lock.check_and_drop()))).await
     }
 }
 
@@ -63,7 +107,7 @@ pub struct UsingFuture<F, Fut: Future>(Stage<F, Fut>);
 enum Stage<F, Fut: Future> {
     Acquiring { lock: BoxFuture<'static, Result<Lock, Error>>, routine: F },
     Running(Running<Fut>),
-    Releasing { unlock: BoxFuture<'static, Result<UnlockOutcome, Error>>, output: Fut::Output },
+    Releasing { unlock: Release, output: Fut::Output },
     Ended,
 }
 
@@ -101,6 +145,31 @@ where
     type Output = Result<Fut::Output, Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        // The caller does not see the outcome, so a lock that still has leases is dropped without a check.
+        let drop_unchecked = |_| -> Release { Box::pin(ready(Ok(UnlockOutcome::Deferred))) };
+        self.poll_stages(cx, drop_unchecked).map_ok(|(output, _)| output)
+    }
+}
+
+/// The future that ends the lock after its closure has completed.
+type Release = BoxFuture<'static, Result<UnlockOutcome, Error>>;
+
+/// The closure's value, and the result of the release.
+type Finished<T> = (T, Result<UnlockOutcome, Error>);
+
+impl<F, Fut> UsingFuture<F, Fut>
+where
+    F: FnOnce(Lease) -> Fut,
+    Fut: Future,
+{
+    /// Acquires the lock, runs the closure and releases the lock. If tasks still have leases when the closure
+    /// completes, `defer_release` gets the lock instead. It must drop the lock, so that the last lease
+    /// releases it.
+    fn poll_stages(
+        &mut self,
+        cx: &mut Context<'_>,
+        defer_release: fn(Lock) -> Release,
+    ) -> Poll<Result<Finished<Fut::Output>, Error>> {
         loop {
             // Taken out: a routine that panics is dropped at once, and its lock released.
             match mem::replace(&mut self.0, Stage::Ended) {
@@ -116,23 +185,22 @@ where
                     // result.
                     if let Poll::Ready(output) = running.routine.as_mut().poll(cx) {
                         let lock = running.end().stop();
-                        if !lock.state().is_last() {
-                            // What the routine has started still works: the last lease releases the lock.
-                            return Poll::Ready(Ok(output));
-                        }
-                        self.0 = Stage::Releasing { unlock: Box::pin(lock.unlock()), output };
+                        let unlock = if lock.state().is_last() {
+                            Box::pin(lock.unlock())
+                        } else {
+                            defer_release(lock)
+                        };
+                        self.0 = Stage::Releasing { unlock, output };
                     } else if running.lost.as_mut().poll(cx).is_ready() {
-                        let claim = running.end().stop().state().claim.clone();
-                        return Poll::Ready(Err(Error::Lost(LostRound::lapsed().report(&claim.resources))));
+                        return Poll::Ready(Err(running.end().stop().state().loss()));
                     } else {
                         self.0 = Stage::Running(running);
                         return Poll::Pending;
                     }
                 }
                 Stage::Releasing { mut unlock, output } => {
-                    // Its outcome must not hide the routine's. On nodes that cannot be reached it is retried.
-                    if unlock.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(Ok(output));
+                    if let Poll::Ready(outcome) = unlock.as_mut().poll(cx) {
+                        return Poll::Ready(Ok((output, outcome)));
                     }
                     self.0 = Stage::Releasing { unlock, output };
                     return Poll::Pending;

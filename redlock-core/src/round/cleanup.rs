@@ -1,31 +1,53 @@
 //! Pending releases: a node could not be reached, or its reply does not settle whether the keys are gone.
 
 use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError},
+    collections::{HashMap, VecDeque},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
-use crate::round::claim::Claim;
+use crate::{resources::Resources, round::claim::Claim};
 
 /// One node's pending releases, oldest first. At most [`MAX_PENDING`], each forgotten when its keys have
 /// expired.
 #[derive(Debug, Default)]
-pub(crate) struct CleanupQueue(Mutex<Queue>);
+pub(crate) struct CleanupQueue {
+    queue: Mutex<Queue>,
+    /// Whether `Queue::stored` has any entry, so that an ordinary acquire does not have to take the mutex.
+    has_stored_keys: AtomicBool,
+}
 
 impl CleanupQueue {
     /// Reads or changes the queue; also returns how many releases were pending before, and how many are now.
     pub(crate) fn with<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> (T, usize, usize) {
-        let mut queue = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         let before = queue.releases.len();
         let output = change(&mut queue);
+        self.has_stored_keys.store(!queue.stored.is_empty(), Ordering::Relaxed);
         (output, before, queue.releases.len())
+    }
+
+    /// Returns the claims whose release is pending, and that are known to hold one of these keys on the node.
+    pub(crate) fn blocking(&self, resources: &Resources) -> Vec<Arc<Claim>> {
+        if !self.has_stored_keys.load(Ordering::Relaxed) {
+            return Vec::new();
+        }
+        let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut claims: Vec<_> =
+            resources.iter().filter_map(|name| queue.stored.get(name)).cloned().collect();
+        claims.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        claims
     }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
     releases: VecDeque<PendingRelease>,
+    /// For each key, the latest claim in `releases` that the node is known to have stored there.
+    stored: HashMap<String, Arc<Claim>>,
     /// The reaper that retries them. There is at most one for each node.
     shift: Option<Shift>,
     /// How many reapers there have been.
@@ -73,7 +95,7 @@ impl Queue {
             // The acquires of the first ones in an outage have reached the node's buffers, and may take
             // effect when it comes back. The last ones concern a node that is back. Those in between concern
             // requests to a node that was away.
-            self.releases.remove(MAX_PENDING / 2);
+            self.remove(MAX_PENDING / 2);
         }
         self.releases.push_back(pending);
         if self.shift.as_ref().is_some_and(|shift| now <= shift.back) {
@@ -89,7 +111,7 @@ impl Queue {
     pub(crate) fn first(&mut self, shift: u64, now: Instant) -> Option<PendingRelease> {
         self.shift.as_ref().filter(|current| current.number == shift)?;
         while self.releases.front().is_some_and(|pending| pending.expires <= now) {
-            self.releases.pop_front();
+            self.remove(0);
         }
         let first = self.releases.front().cloned();
         if first.is_none() {
@@ -109,23 +131,39 @@ impl Queue {
         self.shift.take_if(|current| current.number == shift);
     }
 
+    /// Records that the node has stored the keys of a claim that was just added.
+    pub(crate) fn mark_stored(&mut self, claim: &Arc<Claim>) {
+        self.stored.extend(claim.resources.iter().map(|name| (name.to_owned(), claim.clone())));
+    }
+
     /// Removes a pending release, if it is still there.
     pub(crate) fn settle(&mut self, settled: &PendingRelease) {
-        // It was the first one, and hardly ever is it another by now.
-        let mut releases = self.releases.iter();
-        if let Some(place) = releases.position(|pending| Arc::ptr_eq(&pending.claim, &settled.claim)) {
-            self.releases.remove(place);
+        if let Some(position) = self.position(settled) {
+            self.remove(position);
         }
     }
 
     /// Moves the pending release behind others. One that has been dropped meanwhile stays dropped: there is
     /// no room for it.
     pub(crate) fn postpone(&mut self, failed: PendingRelease) {
-        let before = self.releases.len();
-        self.settle(&failed);
-        if self.releases.len() < before {
+        if let Some(position) = self.position(&failed) {
+            self.releases.remove(position);
             // Not at the end of a long queue, where it would soon be dropped.
             self.releases.insert(self.releases.len().min(MAX_PENDING / 2 - 1), failed);
+        }
+    }
+
+    /// Finds a pending release. The search is quick, because the reaper works on the first release in the queue.
+    fn position(&self, wanted: &PendingRelease) -> Option<usize> {
+        self.releases.iter().position(|pending| Arc::ptr_eq(&pending.claim, &wanted.claim))
+    }
+
+    fn remove(&mut self, position: usize) {
+        let Some(PendingRelease { claim, .. }) = self.releases.remove(position) else { return };
+        for name in &claim.resources {
+            if self.stored.get(name).is_some_and(|stored| Arc::ptr_eq(stored, &claim)) {
+                self.stored.remove(name);
+            }
         }
     }
 }

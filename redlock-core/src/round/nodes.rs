@@ -63,7 +63,7 @@ impl Nodes {
         let nodes = backends.into_iter().enumerate().map(node).collect();
         let extenders = {
             let settings = settings.clone();
-            PerRuntime::for_each(move || Extender::new(settings.clone()))
+            PerRuntime::new(move || Extender::new(settings.clone()))
         };
         Self { settings, telemetry, entropy, nodes, extenders }
     }
@@ -246,6 +246,21 @@ impl Nodes {
     /// As [`Nodes::release_all`], but on some nodes only.
     pub(crate) fn release_from(&self, claim: &Arc<Claim>, nodes: Vec<usize>) -> FanOut {
         self.ask(Some(nodes), claim, Action::Release, self.timeout(claim.ledger.ttl())).run_on_drop()
+    }
+
+    /// Returns the pending releases that must be sent ahead of an acquire of these resources.
+    ///
+    /// After a failed unlock, this manager's own keys are still on the nodes. They would refuse the acquire
+    /// until the reaper retries the release.
+    pub(crate) fn releases_ahead_of(&self, resources: &Resources) -> Vec<FanOut> {
+        let mut releases = Vec::new();
+        for node in self.iter() {
+            for claim in node.cleanup.blocking(resources) {
+                let timeout = self.timeout(claim.ledger.ttl());
+                releases.push(self.ask(Some(vec![node.position]), &claim, Action::ReleaseAgain, timeout));
+            }
+        }
+        releases
     }
 
     /// A proposal for the nodes' counters: it has no say in what is a fencing token, but spares the second

@@ -19,7 +19,14 @@ pub(crate) fn schedule_release(node: &Arc<Node>, claim: &Arc<Claim>) {
     let now = settings.now();
     let due = now + settings.timeout(claim.ledger.ttl()).min(MAX_PAUSE);
     let pending = PendingRelease::new(claim.clone(), now, due);
-    if let Some(shift) = with_queue(node, |queue| queue.add(pending, now)) {
+    let is_stored = claim.ledger.is_written(node.position);
+    let add = |queue: &mut Queue| {
+        if is_stored {
+            queue.mark_stored(claim);
+        }
+        queue.add(pending, now)
+    };
+    if let Some(shift) = with_queue(node, add) {
         settings.runtime.spawn(Box::pin(Reaper { node: node.clone(), shift }.run()));
     }
 }

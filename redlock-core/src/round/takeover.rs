@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     backend::note::Note,
-    error::Error,
+    error::{Error, LossCause},
     round::{
         AcquireRound, Bounds, WonRound, claim::Claim, fencing::Fence, held::is_conclusive, nodes::Nodes,
         votes::Votes,
@@ -81,6 +81,9 @@ impl Takeover {
         }
         let claim = rollback.claim();
         rollback.begin().await;
+        if is_won {
+            return Err(lost.into_loss(&claim.resources, LossCause::Expired));
+        }
         Err(lost.into_holder_error(&claim.resources))
     }
 

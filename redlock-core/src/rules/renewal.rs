@@ -51,12 +51,9 @@ impl Renewal {
         if left / 2 > self.span / TRIES_PER_SPAN { left / 2 } else { left }
     }
 
-    /// The TTL of an extension at `now`, so that the lock is not held for longer than it may be.
-    pub(crate) fn ttl(&self, now: Instant) -> Option<Duration> {
-        match self.until {
-            Some(until) => until.checked_duration_since(now).map(|left| left.min(self.ttl.get())),
-            None => Some(self.ttl.get()),
-        }
+    /// Returns the TTL of an extension at `now`, or `None` once the maximum hold has passed.
+    pub(crate) fn ttl(&self, now: Instant) -> Option<Ttl> {
+        self.until.is_none_or(|until| now < until).then_some(self.ttl)
     }
 }
 
@@ -149,12 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn the_maximum_hold_cuts_the_last_extension() {
+    fn extensions_use_the_whole_ttl_until_the_maximum_hold_has_passed() {
         let start = some_instant();
-        assert_eq!(renewal(None).ttl(start), Some(seconds(30)));
+        assert_eq!(renewal(None).ttl(start).map(Ttl::get), Some(seconds(30)));
         let renewal = renewal(Some(start + seconds(100)));
-        assert_eq!(renewal.ttl(start), Some(seconds(30)));
-        assert_eq!(renewal.ttl(start + seconds(80)), Some(seconds(20)));
-        assert_eq!(renewal.ttl(start + seconds(101)), None);
+        assert_eq!(renewal.ttl(start + seconds(99)).map(Ttl::get), Some(seconds(30)));
+        assert_eq!(renewal.ttl(start + seconds(100)), None);
     }
 }

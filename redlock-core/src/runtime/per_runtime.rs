@@ -29,24 +29,24 @@ impl<T: Send + Sync + 'static> PerRuntime<T> {
             make: Box::new(make),
             shared: OnceLock::new(),
             #[cfg(feature = "tokio")]
-            own: Own::lent_outside(),
+            own: Own::new(),
         }
     }
 
-    /// As [`PerRuntime::new`], but threads outside of tokio have a value of their own.
-    pub(crate) fn for_each(make: impl Fn() -> T + Send + Sync + 'static) -> Self {
-        Self {
-            #[cfg(feature = "tokio")]
-            own: Own::kept_inside(),
-            ..Self::new(make)
-        }
-    }
-
-    /// The value of the runtime that the caller is in.
+    /// Returns the value for the runtime that the caller is in.
     #[inline]
     pub fn get(&self) -> Arc<T> {
+        self.get_or_borrow(|| true)
+    }
+
+    /// Returns the value for the caller's runtime. A caller outside tokio borrows the value of a multi-thread
+    /// runtime only if `may_borrow` returns `true`, because a borrowed value stalls whenever that runtime
+    /// does.
+    #[inline]
+    #[cfg_attr(not(feature = "tokio"), allow(unused_variables, reason = "only tokio has values to borrow"))]
+    pub(crate) fn get_or_borrow(&self, may_borrow: fn() -> bool) -> Arc<T> {
         #[cfg(feature = "tokio")]
-        if let Some(value) = self.own.get(&self.make) {
+        if let Some(value) = self.own.get(&self.make, may_borrow) {
             return value;
         }
         self.shared.get_or_init(|| Arc::new((self.make)())).clone()

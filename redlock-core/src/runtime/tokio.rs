@@ -16,10 +16,14 @@ pub(super) use self::values::Own;
 /// Runs on tokio. It needs tokio runtimes with an enabled time driver (`enable_time` or `enable_all`);
 /// [`RedlockBuilder::build`](crate::RedlockBuilder::build) fails without.
 ///
-/// Each call that locks, extends, waits or unlocks runs on the caller's runtime, whichever that is. So a lock
-/// manager, its locks and guards work on any runtime and any thread, even when nobody drives the runtime of
-/// their creation any more, or when it has ended: a `static` one serves every `#[tokio::test]`. A paused
-/// tokio clock pauses it, for tests on [nodes in memory](crate::MemoryBackend#a-paused-clock).
+/// Each call runs on the runtime of its caller. A lock manager therefore keeps working after the runtime that
+/// created it has shut down, and a `static` manager can serve every `#[tokio::test]`. Pausing tokio's clock
+/// also pauses the manager, which is useful for tests with [in-memory
+/// nodes](crate::MemoryBackend#a-paused-clock).
+///
+/// A lock is extended on the runtime that called `keep_alive` or `using`, and only while that runtime makes
+/// progress. The lock can expire while all worker threads are blocked, or while no `block_on` call drives a
+/// current-thread runtime.
 ///
 /// Background work, such as the release of a dropped lock, runs
 ///

@@ -95,6 +95,7 @@ mod sim {
     mod handover;
     mod keep_alive;
     mod key_prefix;
+    mod lease_end;
     mod limits;
     mod locking;
     mod max_attempts;

@@ -15,8 +15,6 @@ use super::has_threads;
 /// Values by their runtime; each is dropped with its runtime.
 pub(in crate::runtime) struct Own<T> {
     values: Arc<Values<T>>,
-    /// Whether threads outside of every runtime get one.
-    are_lent: bool,
 }
 
 /// A process has few runtimes, and every request looks for its own: to compare a few takes less than a hash.
@@ -31,20 +29,23 @@ struct Entry<T> {
 }
 
 impl<T: Send + Sync + 'static> Own<T> {
-    pub(in crate::runtime) fn lent_outside() -> Self {
-        Self { values: Arc::default(), are_lent: true }
+    pub(in crate::runtime) fn new() -> Self {
+        Self { values: Arc::default() }
     }
 
-    pub(in crate::runtime) fn kept_inside() -> Self {
-        Self { values: Arc::default(), are_lent: false }
-    }
-
-    /// The value of the caller's runtime. Outside of every runtime, one of a runtime that drives itself, if
-    /// there is one.
-    pub(in crate::runtime) fn get(&self, make: impl FnOnce() -> T) -> Option<Arc<T>> {
+    /// Returns the value for the caller's runtime. Outside tokio, it returns the value of a multi-thread
+    /// runtime if there is one and `may_borrow` allows it.
+    pub(in crate::runtime) fn get(
+        &self,
+        make: impl FnOnce() -> T,
+        may_borrow: fn() -> bool,
+    ) -> Option<Arc<T>> {
         let Ok(here) = Handle::try_current() else {
+            if !may_borrow() {
+                return None;
+            }
             let values = lock(&self.values);
-            let lent = values.iter().find(|entry| self.are_lent && entry.has_threads);
+            let lent = values.iter().find(|entry| entry.has_threads);
             return lent.map(|entry| entry.value.clone());
         };
         let id = here.id();
@@ -157,9 +158,10 @@ mod tests {
     #[test]
     fn a_thread_outside_gets_that_of_a_runtime_with_threads_or_its_own() {
         let (driven, with_threads) = (driven(), with_threads());
-        for (values, outside) in [(PerRuntime::new(numbers()), 1), (PerRuntime::for_each(numbers()), 2)] {
+        for (may_borrow, outside) in [((|| true) as fn() -> bool, 1), (|| false, 2)] {
+            let values = PerRuntime::new(numbers());
             assert_eq!([&driven, &with_threads].map(|runtime| number(runtime, &values)), [0, 1]);
-            assert_eq!(*values.get(), outside);
+            assert_eq!(*values.get_or_borrow(may_borrow), outside);
         }
     }
 }

@@ -190,3 +190,19 @@ fn a_node_keeps_working_under_smol_when_the_tokio_runtime_that_it_connected_on_i
     let lock = smol::block_on(redlock.try_lock("a", TTL).into_future()).expect("the very first request");
     assert_eq!(smol::block_on(lock.unlock()).unwrap(), UnlockOutcome::Released);
 }
+
+#[test]
+fn smol_callers_continue_while_all_tokio_workers_are_blocked() {
+    let servers = Server::start_some(3);
+    let redlock = manager(&servers).build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    runtime.block_on(redlock.using("on tokio", TTL, |_| async {}).into_future()).unwrap();
+
+    let (is_blocked, blocked) = std::sync::mpsc::channel();
+    let (unblock, is_unblocked) = std::sync::mpsc::channel::<()>();
+    runtime.spawn(async move { (is_blocked.send(()), is_unblocked.recv()) });
+    blocked.recv().unwrap();
+    let result = smol::block_on(redlock.using("on smol", TTL, |_| async {}).into_future());
+    drop(unblock);
+    result.unwrap();
+}

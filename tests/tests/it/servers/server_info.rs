@@ -11,6 +11,7 @@ use redlock_redis_rs::{
 use redlock_tests::{
     adapter::Adapter,
     server::{Server, eventually},
+    sim_runtime::poll_once,
 };
 
 const TTL: Duration = Duration::from_secs(60);
@@ -146,5 +147,18 @@ async fn a_manager_of_safe_servers_only_rejects_the_others_with_the_reason() {
         let error = strict(server).build().unwrap().lock("a", TTL).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)) && error.to_string().contains(reason), "{error}");
         assert!(eventually(SOON, || server.get("a").is_none()).await);
+    }
+}
+
+/// The first call on a connection also probes the server. Other calls must not depend on that probe.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_call_that_is_not_polled_does_not_block_other_calls() {
+    let servers = Server::start_some(3);
+    for adapter in BOTH {
+        let redlock = adapter.manager(&servers).key_prefix(format!("{adapter:?}:")).build().unwrap();
+        let mut stalled = redlock.lock("stalled", TTL).into_future();
+        assert!(poll_once(&mut stalled).await.is_pending());
+        let other = redlock.try_lock("other", TTL).await;
+        assert_eq!(other.unwrap().attempts(), 1, "{adapter:?}");
     }
 }

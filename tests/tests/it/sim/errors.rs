@@ -102,7 +102,11 @@ fn a_report_counts_the_rounds_of_the_call_that_failed() {
         harness.sleep(1_000).await;
         let lapsed = lock.extend(s(1)).await.unwrap_err();
         assert!(matches!(lapsed, Error::Lost(_)), "{lapsed}");
-        assert_eq!((attempts(&lapsed), answers(&lapsed).as_str()), (0, ""), "the lock had lapsed before");
+        assert_eq!(
+            (attempts(&lapsed), answers(&lapsed).as_str()),
+            (1, "xxx"),
+            "the error repeats the last failed extension"
+        );
 
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(0)));
         let lost = redlock.using("u", s(1), |_| async {
