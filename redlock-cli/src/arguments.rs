@@ -136,7 +136,7 @@ pub(crate) struct Run {
     #[arg(short, long, value_name = "TIME", value_parser = duration)]
     pub(crate) wait: Option<Duration>,
 
-    /// Try once, like `--wait 0`.
+    /// Do not wait for a held lock, like `--wait 0`. If too few nodes answer, retry for up to 5s.
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 

@@ -3,7 +3,6 @@
 use std::{
     env,
     ffi::{OsStr, OsString},
-    fmt,
     io::{self, ErrorKind, IoSlice, IoSliceMut},
     mem::MaybeUninit,
     os::{
@@ -15,7 +14,6 @@ use std::{
     },
     path::Path,
     process::{Command, ExitStatus},
-    str::FromStr,
     time::Duration,
 };
 
@@ -24,21 +22,15 @@ use rustix::{
         RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
         SendFlags, recv, recvmsg, sendmsg,
     },
-    process::{
-        Pid, Signal, WaitId, WaitIdOptions, kill_process, kill_process_group, test_kill_process,
-        test_kill_process_group, waitid,
-    },
+    process::{Pid, Signal, WaitId, WaitIdOptions, getpid, waitid},
     stdio::dup2_stdin,
 };
-use tokio::{
-    process::Child,
-    time::{Instant, sleep, timeout, timeout_at},
-};
+use tokio::{process::Child, time::sleep};
 
 use crate::{
     exit::{self, Failure, NOT_EXECUTABLE, NOT_FOUND, OS_ERROR},
-    family::Family,
-    processes::{are_zombies, is_zombie, own_program, reap_group},
+    process_tree::{Job, ProcessTree, Target, pause},
+    processes::{children, now, own_program, reap_group, stat},
     usage::is_shell_line,
 };
 
@@ -47,26 +39,22 @@ pub(crate) struct Running {
     child: Child,
     /// To the process that becomes the command, which says over it when it cannot.
     gate: UnixStream,
-    pid: Pid,
-    target: Target,
-    status: Option<ExitStatus>,
-    /// Whether it has been told to end, by SIGTERM.
-    is_ending: bool,
-    family: Family,
-    /// What the last look has shown of the family.
-    left: Vec<Target>,
-    /// Whether all of the family has been told to end, and not only the command's own group.
-    all_told: bool,
+    pub(crate) tree: ProcessTree,
+    /// How the command's own process exited, and when.
+    exit: Option<(ExitStatus, Duration)>,
+    /// The signals that have asked the command to end, in order.
+    pub(crate) stop_signals: Vec<Signal>,
 }
 
 impl Running {
     /// Starts a process that becomes the command when [`go`](Self::go) lets it, in the environment of this
-    /// process with some variables set or removed. Unless it stays in the `foreground`, it gets a process group
-    /// of its own, so that signals reach the processes that it starts.
+    /// process with some variables set or removed. Unless it stays in the `foreground`, it gets a process
+    /// group of its own, so that signals reach the processes that it starts.
     pub(crate) fn prepare(
         command: &[OsString],
         environment: impl IntoIterator<Item = (&'static str, Option<String>)>,
         foreground: bool,
+        holder: String,
     ) -> Result<Self, Failure> {
         let cannot = |error| cannot_run(command, &error);
         let (gate, input) = UnixStream::pair().map_err(cannot)?;
@@ -85,18 +73,10 @@ impl Running {
         let child = tokio::process::Command::from(process).kill_on_drop(true).spawn().map_err(cannot)?;
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let pid = pid.ok_or_else(|| Failure::new(OS_ERROR, "the command has no process id"))?;
-        let target = if foreground { Target::Process(pid) } else { Target::Group(pid) };
-        Ok(Self {
-            child,
-            gate,
-            pid,
-            target,
-            status: None,
-            is_ending: false,
-            family: Family::new(target),
-            left: Vec::new(),
-            all_told: false,
-        })
+        let command = if foreground { Target::Process(pid) } else { Target::Group(pid) };
+        let start = stat(pid.as_raw_pid()).map_or(0, |process| process.id.start);
+        let tree = ProcessTree::new(Job { command, start, holder }, stat(getpid().as_raw_pid()));
+        Ok(Self { child, gate, tree, exit: None, stop_signals: Vec::new() })
     }
 
     /// Lets the command run, with the standard input of this process.
@@ -116,158 +96,96 @@ impl Running {
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        self.pid
+        self.tree.job.command.pid()
     }
 
-    /// What the watchdog has to stop. It is a child of this process as well, but not of the family.
-    pub(crate) fn watched_by(&mut self, watchdog: Option<Pid>) -> &[Target] {
-        self.family.leave_out(watchdog);
-        self.look();
-        &self.left
-    }
-
-    /// How the command ended. It may have left processes in the background, but not when it was stopped: then
-    /// it leaves what it has been waiting for, so its whole family has to end.
+    /// Waits for the command to exit, and returns its status. This method is cancel safe.
     ///
-    /// Dropping the future loses nothing.
-    pub(crate) async fn ended(&mut self) -> ExitStatus {
-        let status = self.exited().await;
-        if self.was_stopped(status) { self.gone().await } else { status }
-    }
-
-    /// Whether a signal ended it, or SIGTERM was sent.
-    fn was_stopped(&self, status: ExitStatus) -> bool {
-        self.is_ending || status.signal().is_some()
-    }
-
-    /// How the command ended, when all of its family has.
-    async fn gone(&mut self) -> ExitStatus {
-        let status = self.exited().await;
-        let mut pause = POLL_INTERVAL;
-        loop {
-            if let Target::Group(group) = self.target {
-                reap_group(group);
-            }
-            self.look();
-            if self.left.is_empty() {
-                return status;
-            }
-            // All who got the signal have ended, and have not passed it on to these.
-            if self.was_stopped(status) && !self.all_told && !self.left.contains(&self.target) {
-                self.tell_all();
-            }
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_POLL_INTERVAL);
-        }
-    }
-
-    /// Finds all that has to end with the command, before a signal that may end parents.
-    pub(crate) fn gather(&mut self) {
-        // After SIGTERM, an orphan is no daemon.
-        if !self.is_ending && matches!(self.target, Target::Group(_)) {
-            self.family.adopt();
-        }
-    }
-
-    fn look(&mut self) {
-        self.left = match self.target {
-            // Its id may belong to another process by now.
-            Target::Process(_) if self.status.is_some() => Vec::new(),
-            _ => self.family.look(),
-        };
-    }
-
-    /// Sends SIGTERM to the command and the family that was [gathered](Self::gather).
-    pub(crate) fn tell_to_end(&mut self) {
-        self.is_ending = true;
-        self.tell_all();
-    }
-
-    /// Tells all of the family to end.
-    fn tell_all(&mut self) {
-        self.all_told = true;
-        self.look();
-        for target in &self.left {
-            // A stopped process would not receive it.
-            let _ = target.signal(Signal::TERM).and_then(|()| target.signal(Signal::CONT));
-        }
-    }
-
-    async fn exited(&mut self) -> ExitStatus {
-        if let Some(status) = self.status {
-            return status;
-        }
+    /// If the command was asked to end, this also waits for the rest of the job. The rest gets SIGTERM once
+    /// the command's group has handled the signal, for which it has `patience` unless the signal was SIGTERM.
+    /// If the command crashed, this returns at once, and the caller must stop what remains in the tree.
+    pub(crate) async fn ended(&mut self, patience: Duration) -> ExitStatus {
         // The wait fails when SIGCHLD is ignored, as the system then does not keep how a child ended.
         let status =
             self.child.wait().await.unwrap_or_else(|_| ExitStatus::from_raw(i32::from(u8::MAX) << 8));
-        self.status = Some(status);
+        let (_, exited_at) = *self.exit.get_or_insert((status, now()));
+        let was_sent = |number| self.stop_signals.iter().any(|signal| signal.as_raw() == number);
+        if !status.signal().is_none_or(was_sent) {
+            self.tree.scan();
+            return status;
+        }
+        while let Some(&signal) = self.stop_signals.last() {
+            reap(&mut self.child, self.tree.job.command);
+            self.tree.scan();
+            if self.tree.remaining().is_none() {
+                break;
+            }
+            let is_overdue = signal != Signal::TERM && now().saturating_sub(exited_at) >= patience;
+            if is_overdue || !self.tree.may_be_handling(signal) {
+                self.tree.terminate();
+            }
+            sleep(pause(exited_at)).await;
+        }
         status
     }
 
-    /// Where the command runs, or what has to end with it.
-    pub(crate) fn left(&self) -> Option<Target> {
-        self.left.first().copied()
+    /// Returns whether the command was asked to end or was killed, as opposed to exiting by itself.
+    pub(crate) fn was_stopped(&self) -> bool {
+        !self.stop_signals.is_empty() || self.exit.is_some_and(|(status, _)| status.signal().is_some())
     }
 
-    /// As [`left`](Self::left), when the command itself has ended.
+    /// Returns a part of the job that still has to end although the command has exited.
     pub(crate) fn outlived_by(&self) -> Option<Target> {
-        self.status.and(self.left())
+        self.tree.remaining().filter(|_| self.exit.is_some() && self.was_stopped())
     }
 
-    /// What it has left to this process, but for those whom other code waits for.
-    pub(crate) fn left_behind(&self, waited_for: &[Pid]) -> Vec<Pid> {
-        let orphans = self.family.orphans().filter_map(|orphan| Pid::from_raw(orphan.id.pid));
-        orphans.filter(|pid| !waited_for.contains(pid)).collect()
+    /// Returns the IDs of the running orphans that the command has left to this process.
+    pub(crate) fn left_behind(&self) -> Vec<String> {
+        let orphans = children().filter(|child| !child.is_dead && self.tree.may_belong(child));
+        let pids = orphans.map(|orphan| orphan.id.pid).filter(|pid| *pid != self.pid().as_raw_pid());
+        pids.map(|pid| pid.to_string()).collect()
     }
 
-    /// Sends a signal to the command, in its group, or to what it has left when it has ended.
+    /// Sends a signal to the command's group, or to the rest of the job if the command has exited.
     pub(crate) fn signal(&mut self, signal: Signal) -> rustix::io::Result<()> {
-        self.is_ending |= signal == Signal::TERM;
-        if self.status.is_none() {
-            return self.target.signal(signal);
-        }
-        self.look();
-        self.left.iter().try_for_each(|target| target.signal(signal))
+        if self.exit.is_none() { self.tree.signal_command(signal) } else { self.tree.signal_all(signal) }
     }
 
-    /// Sends SIGTERM to the command and the family that was [gathered](Self::gather), and SIGKILL to what is
-    /// left at the deadline. Returns whether all has ended: a process of another user gets no signal, and one
-    /// in a system call ends when the call returns.
-    pub(crate) async fn stop(&mut self, deadline: Instant) -> bool {
-        self.tell_to_end();
-        if timeout_at(deadline, self.gone()).await.is_ok() {
-            return true;
-        }
-        // It was there a moment ago. To look again takes time that the lock may not have.
-        if self.left.contains(&self.target) {
-            let _ = self.target.signal(Signal::KILL);
-        }
-        let killed = async {
-            loop {
-                self.look();
-                for target in &self.left {
-                    let _ = target.signal(Signal::KILL);
-                }
-                if self.gone_within(POLL_INTERVAL).await {
-                    return;
-                }
-            }
-        };
-        timeout(AFTER_KILL, killed).await.is_ok()
+    /// Sends SIGTERM to the whole job.
+    pub(crate) fn terminate(&mut self) {
+        self.stop_signals.push(Signal::TERM);
+        self.tree.terminate();
     }
 
-    pub(crate) async fn gone_within(&mut self, patience: Duration) -> bool {
-        timeout(patience, self.gone()).await.is_ok()
+    /// Stops the job with [`ProcessTree::stop`], and returns whether it has ended.
+    pub(crate) async fn stop(&mut self, deadline: Duration) -> bool {
+        self.terminate();
+        let command = self.tree.job.command;
+        self.tree.stop(deadline, || reap(&mut self.child, command)).await
+    }
+
+    /// Waits up to `patience` for the job to end, and returns whether it has.
+    pub(crate) async fn ends_within(&mut self, patience: Duration) -> bool {
+        let command = self.tree.job.command;
+        self.tree.wait_until(now() + patience, || reap(&mut self.child, command)).await;
+        self.tree.remaining().is_none()
     }
 
     /// The signal by which the terminal stopped the command, if it did.
     pub(crate) fn stopped_by_terminal(&self) -> Option<Signal> {
         let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         let status =
-            self.status.is_none().then(|| waitid(WaitId::Pid(self.pid), options).ok().flatten())??;
+            self.exit.is_none().then(|| waitid(WaitId::Pid(self.pid()), options).ok().flatten())??;
         [Signal::TTIN, Signal::TTOU]
             .into_iter()
             .find(|signal| status.stopping_signal() == Some(signal.as_raw()))
+    }
+}
+
+/// Reaps the command and then its group. Without `/proc`, their zombies would count as running processes.
+fn reap(child: &mut Child, command: Target) {
+    if let (Ok(Some(_)), Target::Group(group)) = (child.try_wait(), command) {
+        reap_group(group);
     }
 }
 
@@ -344,64 +262,6 @@ pub(crate) fn code(status: ExitStatus) -> u8 {
     status.code().and_then(|code| u8::try_from(code).ok()).or_else(of_signal).unwrap_or(u8::MAX)
 }
 
-/// Where signals go.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Target {
-    Group(Pid),
-    Process(Pid),
-}
-
-impl Target {
-    /// A target that is gone is no error.
-    pub(crate) fn signal(self, signal: Signal) -> rustix::io::Result<()> {
-        let sent = match self {
-            Self::Group(pid) => kill_process_group(pid, signal),
-            Self::Process(pid) => kill_process(pid, signal),
-        };
-        sent.or_else(|error| if error == rustix::io::Errno::SRCH { Ok(()) } else { Err(error) })
-    }
-
-    /// Whether a process runs there; a zombie does not.
-    pub(crate) fn is_there(self) -> bool {
-        let (tested, zombies) = match self {
-            Self::Group(pid) => (test_kill_process_group(pid), are_zombies as fn(Pid) -> bool),
-            Self::Process(pid) => (test_kill_process(pid), is_zombie as fn(Pid) -> bool),
-        };
-        let (Self::Group(pid) | Self::Process(pid)) = self;
-        // A zombie still accepts signals.
-        tested != Err(rustix::io::Errno::SRCH) && !zombies(pid)
-    }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Group(pid) => write!(f, "group {}", pid.as_raw_pid()),
-            Self::Process(pid) => write!(f, "process {}", pid.as_raw_pid()),
-        }
-    }
-}
-
-impl FromStr for Target {
-    type Err = ();
-
-    fn from_str(text: &str) -> Result<Self, ()> {
-        let (kind, pid) = text.split_once(' ').ok_or(())?;
-        let pid = pid.parse().ok().and_then(Pid::from_raw).ok_or(())?;
-        match kind {
-            "group" => Ok(Self::Group(pid)),
-            "process" => Ok(Self::Process(pid)),
-            _ => Err(()),
-        }
-    }
-}
-
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A group may outlive the command by hours, and each look reads the whole list of processes.
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long dead processes may take to disappear.
-pub(crate) const AFTER_KILL: Duration = Duration::from_secs(1);
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -412,16 +272,5 @@ mod tests {
         assert_eq!(code(ExitStatus::from_raw(3 << 8)), 3);
         assert_eq!(code(ExitStatus::from_raw(255 << 8)), 255);
         assert_eq!(code(ExitStatus::from_raw(9)), 137);
-    }
-
-    #[test]
-    fn a_target_is_parsed_from_its_text() {
-        let pid = Pid::from_raw(4711).unwrap();
-        for target in [Target::Group(pid), Target::Process(pid)] {
-            assert_eq!(target.to_string().parse(), Ok(target));
-        }
-        for text in ["", "group", "group 0", "group x", "herd 7"] {
-            assert_eq!(text.parse::<Target>(), Err(()), "{text}");
-        }
     }
 }

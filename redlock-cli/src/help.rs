@@ -48,6 +48,8 @@ Exit codes of `run`: the command's own, 128+N if signal N ended the command, and
   124  the command was stopped after --at-most
   126  the command cannot be executed
   127  the command was not found
+  149  the command was stopped because it tried to read from the terminal (see --foreground)
+  150  the command was stopped because it tried to write to or configure the terminal
 A signal that arrives while `run` waits for the lock ends the wait with 128+N and leaves no key behind.
 When a signal to `run` ends the wait or the command, `run` dies of it, too, so that a loop of a shell ends.";
 
@@ -58,10 +60,14 @@ A TIME is a number of seconds, or has units, such as 500ms or \"1h 30m\".";
 const STOPPING: &str = "\
 The command is stopped when the nodes say that the lock is gone. It is also stopped when no quorum extends \
 the lock and only --kill-after is left of its validity. First it gets SIGTERM, then, after --kill-after and \
-before the validity ends, SIGKILL. This also holds when redlock itself is killed or stopped. Signals go to \
-the command's process group, so they reach the processes that it started, unless those have moved to a group \
-of their own. Signals such as SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2 and SIGWINCH are passed on \
-to the command. What SIGKILL does not end, such as a process of another user, keeps the lock.";
+before the validity ends, SIGKILL. This also holds when redlock itself is killed or stopped, and for the \
+processes that remain when the command crashes. On Linux, the command's descendants are stopped with it, \
+even in other process groups and sessions, but daemons are not. On other systems, only the command's process \
+group is stopped. Signals such as SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2 and SIGWINCH are \
+forwarded to the command's process group. If the command exits after one of the first four, its remaining \
+processes get SIGTERM, and the lock is held until they have exited. On Linux, a signal that was ignored when \
+redlock started, as under nohup, stays ignored. A process that SIGKILL does not end, such as one of another \
+user, keeps the lock held.";
 
 const ENVIRONMENT: &str = "\
 The command finds in its environment:

@@ -7,7 +7,6 @@ compile_error!("the redlock command needs process groups and signals, so a Unix 
 mod arguments;
 mod child;
 mod exit;
-mod family;
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -17,6 +16,7 @@ mod monitor;
 mod node_report;
 mod nodes;
 mod output;
+mod process_tree;
 mod processes;
 mod run;
 mod signals;
@@ -76,7 +76,7 @@ fn perform(action: &Action) -> u8 {
             .and_then(|page| output::print(&page).map(|()| SUCCESS)),
         Action::Raise(raise) => return signals::raise(raise.signal),
         Action::Start(start) => Err(child::start(&start.command)),
-        Action::Watchdog(watchdog) => return watchdog::watch(watchdog.grace()),
+        Action::Watchdog(watchdog) => Ok(watchdog::watch(watchdog.grace(), &output)),
     };
     let code = code.unwrap_or_else(|failure| output.failed(&failure));
     output.finish();

@@ -18,10 +18,11 @@ use crate::{
     exit::{Exit, Failure, OS_ERROR, USAGE},
     monitor, nodes,
     output::{Output, readable},
+    process_tree::HOLDERS,
     processes,
     signals::{self, PASSED_ON, Signals, ends_a_wait},
     status::{SHARED, named},
-    supervisor::{HOLDERS, RESOURCES, Supervisor},
+    supervisor::{RESOURCES, Supervisor},
 };
 
 /// Runs the command under the lock. Returns the exit code.

@@ -18,7 +18,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{exit::of_signal, processes::own_program};
+use crate::{
+    exit::of_signal,
+    processes::{bit, own_program},
+};
 
 /// Unblocks all signals, for this process and those that it starts. Call it while there is only one thread:
 /// others inherit the mask. It cannot fail, as its only argument is a valid address.
@@ -60,11 +63,6 @@ impl Signals {
         next
     }
 
-    /// Whether one has come that ends processes.
-    pub(crate) fn told_to_end(&self) -> bool {
-        self.came.iter().copied().any(ends_a_wait)
-    }
-
     /// The signal of this number, if it has come. A terminal sends it to the command at the same time, which
     /// may end before it is here.
     pub(crate) async fn came(&mut self, number: i32) -> Option<Signal> {
@@ -93,10 +91,6 @@ pub(crate) fn raise(number: i32) -> u8 {
         let _ = kill_process(getpid(), signal);
     }
     of_signal(number)
-}
-
-fn bit(signal: Signal) -> u64 {
-    1_u64.checked_shl(signal.as_raw().unsigned_abs().saturating_sub(1)).unwrap_or(0)
 }
 
 /// The mask of ignored signals where the system has it in a file (Linux); elsewhere 0.

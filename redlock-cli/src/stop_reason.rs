@@ -1,12 +1,14 @@
 //! Why a command is stopped.
 
-use std::time::Duration;
+use std::{os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
 
 use rustix::process::Signal;
 
 use crate::{
+    child,
     exit::{self, LOST, TIMED_OUT},
     output::readable,
+    signals,
 };
 
 /// Why the command was stopped.
@@ -24,12 +26,16 @@ pub(crate) enum StopReason {
     AtMost,
     /// This signal stopped it when it wanted the terminal, and nothing resumed it.
     Terminal(Signal),
+    /// A signal killed the command, and other processes of the job are still running.
+    Crashed(ExitStatus),
 }
 
 /// What a check shows of a command, its lock and its watchdog.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seen {
     pub(crate) has_ended: bool,
+    /// The status of a command that has crashed and left processes behind. Such a job has not ended yet.
+    pub(crate) crash: Option<ExitStatus>,
     /// How long the lock is valid.
     pub(crate) left: Duration,
     /// How long it takes to stop the command.
@@ -52,6 +58,7 @@ impl StopReason {
             Seen { has_ended: true, .. } => None,
             Seen { left, grace, .. } if left <= grace => Some(Self::NotExtended(left)),
             Seen { is_over: true, .. } => Some(Self::AtMost),
+            Seen { crash: Some(status), .. } => Some(Self::Crashed(status)),
             Seen { waits_for_terminal, .. } => waits_for_terminal.map(Self::Terminal),
         }
     }
@@ -61,6 +68,7 @@ impl StopReason {
             Self::Lost | Self::NotExtended(_) | Self::EndedTooLate | Self::Stalled => LOST,
             Self::AtMost => TIMED_OUT,
             Self::Terminal(by) => exit::of_signal(by.as_raw()),
+            Self::Crashed(status) => child::code(status),
         }
     }
 
@@ -78,6 +86,10 @@ impl StopReason {
             }
             Self::Stalled => "the watchdog has stopped the command, as redlock did not run".to_owned(),
             Self::AtMost => "--at-most has passed: stopping the command".to_owned(),
+            Self::Crashed(status) => format!(
+                "the command was killed by {}: stopping its remaining processes",
+                signals::name(status.signal().unwrap_or_default())
+            ),
             Self::Terminal(_) => format!(
                 "the command wants the terminal and has been stopped for a whole TTL: ending it, to free {resources}"
             ),
@@ -94,6 +106,7 @@ mod tests {
         let s = Duration::from_secs;
         let runs = Seen {
             has_ended: false,
+            crash: None,
             left: s(9),
             grace: s(2),
             has_stalled: false,

@@ -7,8 +7,8 @@ use redlock_redis_rs::{
     Annotate, Error, KeepAlive, Lease, Lock, LockBackend, Note, RedisBackend, Redlock, Release, Resources,
     Runtime, Token, TokioRuntime, UnlockOutcome,
 };
-use rustix::process::{Pid, Signal};
-use tokio::time::{Instant, sleep};
+use rustix::process::Signal;
+use tokio::time::sleep;
 
 use crate::{
     arguments::Run,
@@ -16,7 +16,8 @@ use crate::{
     exit::{Exit, Failure, LOST, OS_ERROR, REJECTED},
     monitor::NodeMonitor,
     output::{Output, readable, time_of_day},
-    processes::reap_orphans,
+    process_tree::HOLDERS,
+    processes::{self, reap_orphans},
     signals::{self, Signals, ends_a_wait},
     stop_reason::{Seen, StopReason},
     watchdog::Watchdog,
@@ -39,14 +40,14 @@ pub(crate) struct Supervisor<'a> {
 
 impl Supervisor<'_> {
     pub(crate) async fn run(&self, mut lock: Lock, signals: &mut Signals) -> Result<Exit, Failure> {
-        let holder = lock.token().prefix();
+        let holder = lock.token().prefix().to_owned();
         let around = env::var(HOLDERS).unwrap_or_default();
-        let holders: Vec<_> = around.split_whitespace().chain([holder]).collect();
+        let holders: Vec<_> = around.split_whitespace().chain([holder.as_str()]).collect();
         let holders = holders[holders.len().saturating_sub(MAX_HOLDERS)..].join(" ");
         let environment = [
             (RESOURCES, self.names.clone()),
             ("REDLOCK_TTL_MS", Some(self.arguments.ttl().as_millis().to_string())),
-            ("REDLOCK_HOLDER", Some(holder.to_owned())),
+            ("REDLOCK_HOLDER", Some(holder.clone())),
             (HOLDERS, Some(holders)),
             // Removed without one: that of a command around this one is of another lock.
             ("REDLOCK_FENCE", lock.fence().map(|fence| fence.to_string())),
@@ -58,16 +59,17 @@ impl Supervisor<'_> {
         let ran = async {
             extendable?;
             let mut running =
-                Running::prepare(&self.arguments.command, environment, self.arguments.foreground)?;
+                Running::prepare(&self.arguments.command, environment, self.arguments.foreground, holder)?;
             let patience = self.spare(lease.remaining()).min(WATCHDOG_START);
             let mut watchdog = Watchdog::start(self.grace, patience)
                 .map_err(|error| Failure::new(OS_ERROR, format!("cannot start the watchdog: {error}")))?;
             watchdog.valid_for(lease.remaining());
-            watchdog.protect(&mut running);
+            watchdog.protect(&mut running.tree);
             running.go();
             self.output.verbose(|| "the command runs, and its watchdog watches".to_owned());
             let ended = self.watch(&mut running, &lease, &mut watchdog, signals).await;
             watchdog.dismiss();
+            self.report_left_behind(&running).await;
             Ok((ended, running.has_not_begun()))
         };
         let ran: Result<_, Failure> = ran.await;
@@ -147,66 +149,63 @@ impl Supervisor<'_> {
                 valid_until = now + left;
                 watchdog.valid_for(left);
             }
-            let waited_for: Vec<Pid> = [Some(running.pid()), watchdog.pid()].into_iter().flatten().collect();
+            let crash = ended.filter(|_| running.outlived_by().is_some());
+            let ended = ended.filter(|_| crash.is_none());
             if let Some(status) = ended {
-                self.end_the_rest(status, running, left, signals, &waited_for).await;
-                watchdog.dismiss();
+                self.output.verbose(|| format!("the command ended: {status}"));
+                // Once the watchdog is dismissed, it can no longer begin to act after the check below.
+                if !watchdog.has_acted() {
+                    watchdog.dismiss();
+                }
             }
             let ran = now - start;
-            let seen = self.see(
-                ended.is_some(),
+            let seen = Seen {
+                has_ended: ended.is_some(),
+                crash,
                 left,
-                ran,
-                watchdog,
-                noticed.waits_for_terminal(now, self.arguments.ttl()),
-            );
+                grace: self.grace,
+                has_stalled: watchdog.has_acted(),
+                is_over: self.is_over(ran, true),
+                waits_for_terminal: noticed.waits_for_terminal(now, self.arguments.ttl()),
+            };
             match (StopReason::of(&seen), ended) {
                 (None, Some(_)) if noticed.is_over => return Err(StopReason::AtMost),
                 (None, Some(status)) => return Ok(status),
                 (None, None) => {
                     if let Some(signal) = received {
-                        if ends_a_wait(signal) {
-                            running.gather();
-                            watchdog.protect(running);
+                        if ![Signal::WINCH, Signal::TSTP, Signal::CONT].contains(&signal) {
+                            running.tree.scan();
+                            watchdog.update(&running.tree);
                         }
                         // It may stop this process for a while, so look again then.
                         self.pass_on(signal, running);
                         continue;
                     }
                     if self.is_over(ran, false) && !mem::replace(&mut noticed.is_over, true) {
-                        running.gather();
-                        watchdog.protect(running);
+                        running.tree.scan();
                         self.report(StopReason::AtMost);
-                        running.tell_to_end();
+                        watchdog.update(&running.tree);
+                        running.terminate();
                     }
+                    watchdog.update(&running.tree);
                     self.look_after(running, lease, watchdog, &mut noticed, now);
-                    reap_orphans(&waited_for);
+                    reap_orphans(&[Some(running.pid()), watchdog.pid()]);
                 }
-                // A watchdog that has acted was dismissed above, and may not have sent its SIGKILL yet.
+                // If the watchdog has acted, it may have been killed before it could send SIGKILL.
                 (Some(why @ StopReason::EndedTooLate), _) if !seen.has_stalled => {
                     self.report(why);
                     return Err(why);
                 }
                 (Some(why), _) => {
                     let left = valid_until.saturating_duration_since(now);
-                    let why = self.stop(why, running, lease, watchdog, left, noticed.is_over).await;
-                    self.report_left_behind(running, &waited_for).await;
-                    return Err(why);
+                    return match self.stop(why, running, lease, watchdog, left, noticed.is_over).await {
+                        StopReason::Crashed(_) if noticed.is_over => Err(StopReason::AtMost),
+                        StopReason::Crashed(status) => Ok(status),
+                        why => Err(why),
+                    };
                 }
             }
         }
-    }
-
-    fn see(
-        &self,
-        has_ended: bool,
-        left: Duration,
-        ran: Duration,
-        watchdog: &Watchdog,
-        waits_for_terminal: Option<Signal>,
-    ) -> Seen {
-        let (has_stalled, is_over) = (watchdog.has_acted(), self.is_over(ran, true));
-        Seen { has_ended, left, grace: self.grace, has_stalled, is_over, waits_for_terminal }
     }
 
     /// Stops the command of a lock that is valid for another `left`.
@@ -220,11 +219,11 @@ impl Supervisor<'_> {
         is_reported: bool,
     ) -> StopReason {
         let left = left.saturating_sub(self.arguments.ttl() / RESERVE);
-        // Set before the processes are gathered, which takes a busy machine a while.
-        let deadline = Instant::now() + left.min(self.grace);
-        running.gather();
-        watchdog.protect(running);
-        watchdog.stopping_for(deadline.saturating_duration_since(Instant::now()));
+        // The deadline is set first, because a scan takes a while on a busy machine.
+        let deadline = processes::now() + left.min(self.grace);
+        running.tree.scan();
+        watchdog.update(&running.tree);
+        watchdog.kill_at(deadline);
         if !(is_reported && why == StopReason::AtMost) {
             self.report(why);
         }
@@ -254,28 +253,14 @@ impl Supervisor<'_> {
         let over = self.over_after(told).map_or(MAX_SLEEP, |over| over.saturating_sub(ran));
         let spare = self.spare(lease.remaining());
         let next_check = spare.min(self.arguments.ttl() / CHECKS_PER_TTL).min(MAX_SLEEP).min(over);
+        let patience = self.arguments.kill_after.unwrap_or(self.grace);
         tokio::select! {
             biased;
-            status = running.ended() => (Some(status), None),
+            // Signals come first, so that one sent to all processes at once is not mistaken for a crash.
             signal = signals.next() => (None, Some(signal)),
+            status = running.ended(patience) => (Some(status), None),
             () = lease.lost() => (None, None),
             () = sleep(next_check) => (None, None),
-        }
-    }
-
-    /// The command has ended. What a signal has ended with it may be slower, or ignore it.
-    async fn end_the_rest(
-        &self,
-        status: ExitStatus,
-        running: &mut Running,
-        left: Duration,
-        signals: &Signals,
-        waited_for: &[Pid],
-    ) {
-        self.output.verbose(|| format!("the command ended: {status}"));
-        if status.signal().is_some() || signals.told_to_end() {
-            running.gone_within(LAST_TO_END.min(self.spare(left) / 2)).await;
-            self.report_left_behind(running, waited_for).await;
         }
     }
 
@@ -311,7 +296,7 @@ impl Supervisor<'_> {
     /// Keeps the lock while there is something that SIGKILL does not end. When the lock is lost, this process
     /// ends: then whoever has started it can end the rest.
     async fn outlast(&self, running: &mut Running, lease: &Lease, why: StopReason) -> StopReason {
-        let Some(target) = running.left() else { return why };
+        let Some(target) = running.tree.remaining() else { return why };
         let resources = self.arguments.resources.join(", ");
         if lease.is_valid() {
             self.output.print(format!(
@@ -319,7 +304,7 @@ impl Supervisor<'_> {
             ));
             // Timers stand still while the machine is suspended.
             while lease.is_valid() {
-                if running.gone_within(MAX_SLEEP).await {
+                if running.ends_within(MAX_SLEEP).await {
                     return why;
                 }
             }
@@ -328,15 +313,14 @@ impl Supervisor<'_> {
         StopReason::Lost
     }
 
-    /// Reports what has not ended with the command, as it ignores a signal or is a daemon.
-    async fn report_left_behind(&self, running: &Running, waited_for: &[Pid]) {
-        let mut left = running.left_behind(waited_for);
-        if !left.is_empty() {
-            // Some may be about to end.
-            sleep(LAST_LOOK).await;
-            left = running.left_behind(waited_for);
+    /// Names the processes that outlive a stopped command, such as daemons.
+    async fn report_left_behind(&self, running: &Running) {
+        if !running.was_stopped() || running.left_behind().is_empty() {
+            return;
         }
-        let left: Vec<_> = left.iter().map(|pid| pid.as_raw_pid().to_string()).collect();
+        // Some may be about to end.
+        sleep(LAST_LOOK).await;
+        let left = running.left_behind();
         if !left.is_empty() {
             self.output.print(format!(
                 "not stopped, and without the lock on {} from now on: process {}",
@@ -359,7 +343,7 @@ impl Supervisor<'_> {
             Ok(another) => {
                 *watchdog = another;
                 watchdog.valid_for(lease.remaining());
-                watchdog.protect(running);
+                watchdog.protect(&mut running.tree);
                 *reported = false;
                 self.output.print("the watchdog was killed, and has been replaced");
             }
@@ -378,6 +362,10 @@ impl Supervisor<'_> {
             let _ = running.signal(Signal::STOP);
             signals::stop_myself();
             return;
+        }
+        if ends_a_wait(signal) {
+            running.stop_signals.retain(|earlier| *earlier != signal);
+            running.stop_signals.push(signal);
         }
         // The terminal has sent these to the whole group, if it can.
         let by_terminal =
@@ -462,15 +450,11 @@ impl Noticed {
 
 /// The variable with the names.
 pub(crate) const RESOURCES: &str = "REDLOCK_RESOURCES";
-/// The variable with the first digits of the token, behind those of each `redlock run` around this one.
-pub(crate) const HOLDERS: &str = "REDLOCK_HOLDERS";
 /// A command that starts its successor in the background would make the variable longer each time.
 const MAX_HOLDERS: usize = 16;
 const CHECKS_PER_TTL: u32 = 20;
 /// SIGKILL is due this share of the TTL before the end of the lock, as it may come late on a busy machine.
 const RESERVE: u32 = 30;
-/// How long the lock stays for what has not ended with the command.
-const LAST_TO_END: Duration = Duration::from_secs(1);
 const LAST_LOOK: Duration = Duration::from_millis(100);
 /// How long the nodes may take to store how a job has ended.
 const LAST_WORDS: Duration = Duration::from_millis(500);

@@ -4,6 +4,7 @@
 //! read the same clock of the system, so an instant means the same to both.
 
 use std::{
+    collections::BTreeSet,
     io::{self, BufRead, Read, Write},
     process::{Child, ChildStdin, ChildStdout, Stdio},
     sync::mpsc::{Receiver, RecvTimeoutError, channel},
@@ -14,16 +15,16 @@ use std::{
 use rustix::{
     event::{PollFd, PollFlags, poll},
     io::{ioctl_fionbio, ioctl_fionread},
-    process::{Pid, Signal},
-    time::{ClockId, Timespec, clock_gettime},
+    process::{Pid, getpid, getppid},
+    time::Timespec,
 };
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    child::{AFTER_KILL, POLL_INTERVAL, Running, Target},
     exit::{LOST, OS_ERROR, SUCCESS},
-    family::Family,
-    processes::own_program,
+    output::Output,
+    process_tree::{Job, ProcessTree, Target},
+    processes::{ProcessId, Stat, now, own_program, stat},
     signals::PASSED_ON,
 };
 
@@ -33,6 +34,9 @@ use crate::{
 pub(crate) struct Watchdog {
     process: Child,
     pipe: Option<ChildStdin>,
+    grace: Duration,
+    /// The members of the job that the watchdog has been told about.
+    known: BTreeSet<ProcessId>,
 }
 
 impl Watchdog {
@@ -69,23 +73,34 @@ impl Watchdog {
             // A watchdog that does not read must not block `redlock run`.
             ioctl_fionbio(pipe, true)?;
         }
-        Ok(Self { process, pipe })
+        Ok(Self { process, pipe, grace, known: BTreeSet::new() })
     }
 
-    pub(crate) fn protect(&mut self, running: &mut Running) {
-        for target in running.watched_by(self.pid()) {
-            self.send(Message::Protect(*target));
+    /// Tells a new watchdog which job to stop.
+    pub(crate) fn protect(&mut self, tree: &mut ProcessTree) {
+        tree.watchdog = self.pid();
+        self.send(&Message::Protect(tree.job.clone()));
+        self.update(tree);
+    }
+
+    /// Tells the watchdog about new members of the job, which it would mistake for daemons if they lost their
+    /// parents. Members that do not fit into the pipe are sent by the next call.
+    pub(crate) fn update(&mut self, tree: &ProcessTree) {
+        for member in &tree.members {
+            if !self.known.contains(member) && self.send(&Message::Member(*member)) {
+                self.known.insert(*member);
+            }
         }
     }
 
     /// The lock is valid for another `left`.
     pub(crate) fn valid_for(&mut self, left: Duration) {
-        self.send(Message::ValidUntil(now() + left));
+        self.send(&Message::ValidUntil(now() + left));
     }
 
-    /// The command is being stopped, and is to be gone after `left`.
-    pub(crate) fn stopping_for(&mut self, left: Duration) {
-        self.send(Message::KillAt(now() + left));
+    /// Tells the watchdog that the job is getting SIGTERM, and must be killed at `deadline`.
+    pub(crate) fn kill_at(&mut self, deadline: Duration) {
+        self.send(&Message::KillAt(deadline));
     }
 
     pub(crate) fn pid(&self) -> Option<Pid> {
@@ -102,10 +117,11 @@ impl Watchdog {
         self.process.stdout.as_ref().is_some_and(|stdout| ioctl_fionread(stdout).is_ok_and(|bytes| bytes > 0))
     }
 
-    /// There is nothing to watch any more.
+    /// Ends the watchdog. If it has begun to stop the job, it may finish first, because it may know members
+    /// that have since lost their parents.
     pub(crate) fn dismiss(&mut self) {
-        self.send(Message::Done);
-        self.end(PATIENCE);
+        self.send(&Message::Done);
+        self.end(if self.has_acted() { self.grace + PATIENCE } else { PATIENCE });
     }
 
     /// A watchdog that is stopped does not read the pipe, but it can be killed.
@@ -128,11 +144,9 @@ impl Watchdog {
         true
     }
 
-    fn send(&mut self, message: Message) {
-        if let Some(pipe) = &mut self.pipe {
-            // It is short enough for the pipe to take it whole or not at all.
-            let _ = pipe.write_all(message.line().as_bytes());
-        }
+    /// Returns whether the message was sent. Messages are so short that the pipe never takes only a part.
+    fn send(&mut self, message: &Message) -> bool {
+        self.pipe.as_mut().is_some_and(|pipe| pipe.write_all(message.line().as_bytes()).is_ok())
     }
 }
 
@@ -148,18 +162,20 @@ fn is_ready(stdout: &mut ChildStdout, patience: Duration) -> bool {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 enum Message {
-    Protect(Target),
+    Protect(Job),
+    Member(ProcessId),
     ValidUntil(Duration),
     KillAt(Duration),
     Done,
 }
 
 impl Message {
-    fn line(self) -> String {
+    fn line(&self) -> String {
         match self {
-            Self::Protect(target) => format!("{target}\n"),
+            Self::Protect(job) => format!("job {} {} {}\n", job.command.as_raw(), job.start, job.holder),
+            Self::Member(member) => format!("member {} {}\n", member.pid, member.start),
             Self::ValidUntil(at) => format!("valid {}\n", at.as_millis()),
             Self::KillAt(at) => format!("kill {}\n", at.as_millis()),
             Self::Done => "done\n".to_owned(),
@@ -167,24 +183,33 @@ impl Message {
     }
 
     fn read(line: &str) -> Option<Self> {
-        let instant = |text: &str| text.parse().ok().map(Duration::from_millis);
-        match line.split_once(' ') {
-            None => (line == "done").then_some(Self::Done),
-            Some(("valid", at)) => instant(at).map(Self::ValidUntil),
-            Some(("kill", at)) => instant(at).map(Self::KillAt),
-            Some(_) => line.parse().ok().map(Self::Protect),
-        }
+        Some(match line.split(' ').collect::<Vec<_>>()[..] {
+            ["job", command, start, holder] => {
+                let command = Target::from_raw(command.parse().ok()?)?;
+                Self::Protect(Job { command, start: start.parse().ok()?, holder: holder.to_owned() })
+            }
+            ["member", pid, at] => {
+                Self::Member(ProcessId { pid: pid.parse().ok()?, start: at.parse().ok()? })
+            }
+            ["valid", at] => Self::ValidUntil(Duration::from_millis(at.parse().ok()?)),
+            ["kill", at] => Self::KillAt(Duration::from_millis(at.parse().ok()?)),
+            ["done"] => Self::Done,
+            _ => return None,
+        })
     }
 }
 
 /// Watches until it is dismissed, or has stopped the command. Returns the exit code.
-pub(crate) fn watch(grace: Duration) -> u8 {
+pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
+    // This must happen before the watchdog reports that it is ready. Later, its parent may be another
+    // process.
+    let supervisor = getppid().and_then(|parent| stat(parent.as_raw_pid()));
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return OS_ERROR;
     };
     // A service manager that signals all processes at once does not mean the watchdog.
     let entered = runtime.enter();
-    let ignored: Vec<_> =
+    let _ignored: Vec<_> =
         PASSED_ON.iter().map(|which| signal(SignalKind::from_raw(which.as_raw()))).collect();
     drop(entered);
     let (sender, messages) = channel();
@@ -200,111 +225,55 @@ pub(crate) fn watch(grace: Duration) -> u8 {
     }
     let report = || drop(io::stdout().write_all(b".").and_then(|()| io::stdout().flush()));
     report();
-    let mut code = SUCCESS;
-    if let Some((mut family, stopping, why)) = receive(&messages, grace) {
-        if let Some(why) = why {
-            code = LOST;
-            report();
-            let _ = writeln!(io::stderr(), "redlock: {why}: stopping the command");
-        }
-        if let Some(left) = stop(&mut family, &stopping, &messages)
-            && why.is_some()
-        {
-            let _ =
-                writeln!(io::stderr(), "redlock: SIGKILL does not end {left}: it goes on without the lock");
-        }
+    let Some((mut tree, deadline, why)) = receive(&messages, grace, supervisor) else { return SUCCESS };
+    why.inspect(|_| report());
+    tree.scan();
+    // The signal comes before the message, so that a problem with standard error cannot delay it.
+    tree.terminate();
+    why.inspect(|why| output.print(format!("{why}: stopping the command")));
+    runtime.block_on(tree.stop(deadline, || ()));
+    if let Some(left) = why.and(tree.remaining()) {
+        output.print(format!("SIGKILL does not end {left}: it goes on without the lock"));
     }
-    drop(ignored);
-    code
+    why.map_or(SUCCESS, |_| LOST)
 }
 
-/// What is to be stopped, until when and why, unless `redlock run` has reported why; `None` when `redlock
-/// run` has ended well.
-fn receive(messages: &Receiver<Message>, grace: Duration) -> Option<(Family, Stop, Option<&'static str>)> {
-    let mut family: Option<Family> = None;
+/// Waits until the watchdog has to act, or returns `None` if it is dismissed.
+///
+/// Returns the job, the deadline for SIGKILL, and the reason unless `redlock run` has already reported it.
+fn receive(
+    messages: &Receiver<Message>,
+    grace: Duration,
+    supervisor: Option<Stat>,
+) -> Option<(ProcessTree, Duration, Option<&'static str>)> {
     let mut valid_until = now();
+    let mut tree = loop {
+        match messages.recv().ok()? {
+            Message::Protect(job) => break ProcessTree::new(job, supervisor),
+            Message::ValidUntil(at) => valid_until = at,
+            _ => return None,
+        }
+    };
+    tree.watchdog = Some(getpid());
     let mut kill_at = None;
-    loop {
+    let (deadline, why) = loop {
         // `redlock run` stops the command `grace` before the end. If it has not when half of that is left, it
         // hangs.
         let act_at = kill_at.unwrap_or_else(|| valid_until.saturating_sub(grace / 2));
-        let left = match family {
-            Some(_) => act_at.saturating_sub(now()).min(MAX_SLEEP),
-            None => MAX_SLEEP,
-        };
-        match messages.recv_timeout(left) {
-            Ok(Message::Protect(target)) => match &mut family {
-                Some(family) => family.add(target),
-                None => family = Some(Family::watched(target)),
-            },
+        match messages.recv_timeout(act_at.saturating_sub(now()).min(MAX_SLEEP)) {
+            Ok(Message::Member(member)) => tree.members.extend([member]),
             Ok(Message::ValidUntil(at)) => valid_until = at,
             Ok(Message::KillAt(at)) => kill_at = Some(at),
             Ok(Message::Done) => return None,
-            Err(RecvTimeoutError::Disconnected) => {
-                let soonest = kill_at.unwrap_or_else(|| valid_until.min(now() + grace));
-                return family
-                    .map(|family| (family, Stop { kill_at: soonest, begun: kill_at.is_some() }, Some(GONE)));
-            }
-            Err(RecvTimeoutError::Timeout) => {
-                if let Some(family) = family.take_if(|_| now() >= act_at) {
-                    let stop = Stop { kill_at: kill_at.unwrap_or(valid_until), begun: kill_at.is_some() };
-                    // A `redlock run` that has begun to stop the command does run: a command that ignores
-                    // SIGTERM is no reason to report it.
-                    return Some((family, stop, kill_at.is_none().then_some(SILENT)));
-                }
-            }
-        }
-    }
-}
-
-struct Stop {
-    kill_at: Duration,
-    /// Whether SIGTERM has been sent already.
-    begun: bool,
-}
-
-/// Returns where something has not ended, unless `redlock run` is back and stops the rest.
-fn stop(family: &mut Family, stop: &Stop, messages: &Receiver<Message>) -> Option<Target> {
-    let mut left = family.look();
-    let signal = |left: &[Target], signal| {
-        for target in left {
-            let _ = target.signal(signal);
+            Err(RecvTimeoutError::Disconnected) => break (valid_until.min(now() + grace), Some(GONE)),
+            // If `redlock run` has begun to stop the command, it is responsive, and there is nothing to
+            // report.
+            Err(_) if now() >= act_at => break (valid_until, kill_at.is_none().then_some(SILENT)),
+            Ok(Message::Protect(_)) | Err(_) => {}
         }
     };
-    if !stop.begun {
-        signal(&left, Signal::TERM);
-        signal(&left, Signal::CONT);
-    }
-    // From the first SIGKILL on: this process may have stood still before.
-    let mut killed_at = None;
-    while !left.is_empty() && killed_at.is_none_or(|killed_at| now() < killed_at + AFTER_KILL) {
-        let mut pause = POLL_INTERVAL;
-        match stop.kill_at.saturating_sub(now()) {
-            Duration::ZERO => {
-                signal(&left, Signal::KILL);
-                killed_at.get_or_insert_with(now);
-            }
-            spare => pause = pause.min(spare),
-        }
-        match messages.recv_timeout(pause) {
-            Ok(Message::Done) => return None,
-            Err(RecvTimeoutError::Disconnected) => thread::sleep(pause),
-            _ => {}
-        }
-        left = family.look();
-    }
-    left.first().copied()
-}
-
-/// A clock that all processes share, and that counts the time in which the machine was suspended where there
-/// is such a clock.
-fn now() -> Duration {
-    #[cfg(any(target_os = "linux", target_os = "android"))]
-    let clock = ClockId::Boottime;
-    #[cfg(not(any(target_os = "linux", target_os = "android")))]
-    let clock = ClockId::Monotonic;
-    let Timespec { tv_sec, tv_nsec } = clock_gettime(clock);
-    Duration::new(tv_sec.unsigned_abs(), u32::try_from(tv_nsec).unwrap_or(0))
+    tree.is_terminated = kill_at.is_some();
+    Some((tree, kill_at.unwrap_or(deadline), why))
 }
 
 /// Timers stand still while the machine is suspended.
@@ -323,12 +292,19 @@ mod tests {
     #[test]
     fn messages_survive_the_pipe() {
         let at = Duration::from_millis(123_456);
-        let target = "group 12".parse().unwrap();
-        for message in [Message::Protect(target), Message::ValidUntil(at), Message::KillAt(at), Message::Done]
-        {
+        let job =
+            |id| Job { command: Target::from_raw(id).unwrap(), start: 7, holder: "5d0c61e2".to_owned() };
+        for message in [
+            Message::Protect(job(12)),
+            Message::Protect(job(-12)),
+            Message::Member(ProcessId { pid: 13, start: 8 }),
+            Message::ValidUntil(at),
+            Message::KillAt(at),
+            Message::Done,
+        ] {
             assert_eq!(Message::read(message.line().trim_end()), Some(message));
         }
-        for line in ["", "valid", "valid x", "done it"] {
+        for line in ["", "valid", "valid x", "done it", "job 0 7 a", "member 13"] {
             assert_eq!(Message::read(line), None, "{line}");
         }
     }

@@ -13,6 +13,7 @@ mod cli {
     mod descendants;
     mod loss;
     pub(crate) mod process;
+    mod process_tree;
     mod runs;
     mod sharing;
     mod signals;

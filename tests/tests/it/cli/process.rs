@@ -220,10 +220,11 @@ pub(crate) fn at_once<C: Send>(cases: impl IntoIterator<Item = C>, test: impl Fn
     });
 }
 
-/// Whether a process exists, and is no zombie.
+/// Returns whether a process has a running thread. If its first thread has exited, it looks like a zombie.
 pub(crate) fn runs(pid: &str) -> bool {
     let state = state_of(pid);
-    !state.is_empty() && !state.starts_with(['Z', 'X'])
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+    threads > 1 || !state.is_empty() && !state.starts_with(['Z', 'X'])
 }
 
 /// The letter of its state, or nothing for a process that is gone.

@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use redlock_tests::server::{Server, everywhere};
 use rustix::process::{Signal, kill_process_group};
 
-use crate::cli::process::{CommandLine, at_once, is_extended, runs, send, soon, state_of};
+use crate::cli::process::{CommandLine, at_once, is_extended, runs, soon, state_of};
 
 fn gone(servers: &[Server], key: &str) -> bool {
     servers.iter().all(|server| server.get(key).is_none())
@@ -281,20 +281,6 @@ fn the_lock_stays_until_what_the_command_waited_for_has_ended_too() {
         assert_eq!(ended.code, code, "{}", ended.err);
         assert!(gone(&servers, "x"));
     });
-}
-
-#[test]
-fn what_ignores_the_signal_that_ended_the_command_is_reported() {
-    let servers = Server::start_some(3);
-    // A job in the background of a script ignores SIGINT.
-    let script = "trap 'exit 7' INT; sleep 60 & echo $! >other; while :; do sleep 0.1; done";
-    let mut process = CommandLine::new(&servers, "run x").with_default_signals().script(script).start();
-    let other = process.wait_for("other");
-    process.signal(Signal::INT);
-    let ended = process.wait();
-    let line = format!("redlock: not stopped, and without the lock on x from now on: process {other}\n");
-    send(&other, Signal::KILL);
-    assert_eq!((ended.code, ended.err), (7, line));
 }
 
 /// As timeout(1) does, which gives what it runs a group of its own.
