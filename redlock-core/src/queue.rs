@@ -2,6 +2,9 @@
 //!
 //! Each set of names has a line, and the first call in it makes attempts. So does another one when nobody has
 //! tried for as long as it waits itself. Calls for other sets of names meet at the nodes.
+//!
+//! Readers, and calls that need only one of the names, have separate lines. Several of them can hold a lock
+//! at the same time, so they pass the turn on before their attempt and not after their release.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -18,7 +21,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{resources::Resources, rules::rivals::Rivals};
+use crate::{error::LostRound, resources::Resources, rules::rivals::Rivals};
+
+pub(crate) mod reservations;
 
 /// The lines of a lock manager.
 #[derive(Default)]
@@ -59,7 +64,43 @@ struct Line {
     places: BTreeMap<u64, (Instant, Option<Waker>)>,
     /// When one of them last tried.
     tried: Option<Instant>,
+    /// How long the last attempt took. Calls that have made no attempt yet reserve this much time for their
+    /// last one.
+    attempt_time: Option<Duration>,
+    /// What the last attempt found.
+    finding: Finding,
+    /// When a call that ran out of time in this line last made its final attempt.
+    final_attempt: Option<Instant>,
+    /// In a line of readers, roughly how many attempts are in flight.
+    readers_in_flight: u32,
+    /// In a line for any one of the names, the names that the last inspection found free and no call has
+    /// tried yet.
+    free_names: Vec<Resources>,
+    /// The calls to wake once the mutex has been released.
+    to_wake: Vec<Waker>,
     rivals: Rivals,
+}
+
+/// What the last attempt in a line found out about the lock.
+#[derive(Default)]
+pub(crate) enum Finding {
+    #[default]
+    Unknown,
+    /// The lock is held, but there are no replies to show for it. For example, a call in this line has
+    /// acquired it.
+    Held,
+    /// The nodes refused this attempt, because another client holds the lock.
+    Refused(Box<LostRound>),
+}
+
+impl Finding {
+    fn as_refusal(&self) -> Option<LostRound> {
+        match self {
+            Self::Unknown => None,
+            Self::Held => Some(LostRound::behind_others()),
+            Self::Refused(round) => Some(LostRound::clone(round)),
+        }
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -90,7 +131,12 @@ impl Waiters {
         let number = self.tickets.fetch_add(1, Ordering::Relaxed);
         // A sum is the same for the names in any order.
         let names = resources.iter().map(|name| self.hasher.hash_one(name)).fold(0, u64::wrapping_add);
-        Ticket { waiters: self.clone(), number, line: names << 1 | u64::from(fenced), queued: false }
+        Ticket { waiters: self.clone(), number, line: names << 3 | u64::from(fenced), queued: false }
+    }
+
+    /// Returns whether a call of this lock manager holds the exclusive lock on exactly these names.
+    pub(crate) fn is_held(self: &Arc<Self>, resources: &Resources, now: Instant) -> bool {
+        self.ticket(resources, false).is_held(now)
     }
 
     fn lines(&self) -> MutexGuard<'_, Lines> {
@@ -137,19 +183,28 @@ impl Line {
     fn look(&mut self, ticket: u64, now: Instant, pace: Duration) -> View {
         // A call that was passed over has its place again.
         let joined = self.place(ticket, now);
-        while let Some((other, _)) = self.busy.filter(|(busy, _)| *busy != ticket) {
+        while let Some((other, stage)) = self.busy.filter(|(busy, _)| *busy != ticket) {
             let until = *self.until.get_or_insert(now + GRACE);
             if now < until {
                 return View::Behind(until);
+            }
+            if stage == Stage::Turn {
+                self.drop_stalled_calls(ticket, joined);
+                return View::Turn;
             }
             // Its lock has lapsed, or nobody polls it.
             self.places.remove(&other);
             self.leave(other);
         }
-        if self.busy.take() == Some((ticket, Stage::Turn)) {
+        let own_stage = self.busy.take().map(|(_, stage)| stage);
+        if own_stage == Some(Stage::Turn) {
             return View::Turn;
         } else if self.first() == Some(ticket) {
             return View::First;
+        } else if own_stage.is_some() {
+            // An earlier call has returned to the line during this call's attempt, and is waiting for it to end.
+            (self.busy, self.until) = (self.first().map(|first| (first, Stage::Turn)), Some(now + GRACE));
+            return View::Behind(now + GRACE);
         }
         let due = self.tried.filter(|tried| *tried > joined).map_or(joined + pace, |tried| tried + 2 * pace);
         if now < due {
@@ -157,6 +212,17 @@ impl Line {
         }
         self.tried = Some(now);
         View::Turn
+    }
+
+    /// Removes every call except `ticket`, after a call has ignored its turn because it is not being polled.
+    ///
+    /// Many other calls may be stalled too, and waiting for each of them would take [`GRACE`] each time. The
+    /// removed calls are woken, and those that are still polled return to their previous positions.
+    fn drop_stalled_calls(&mut self, ticket: u64, joined: Instant) {
+        self.places.remove(&ticket);
+        self.to_wake.extend(mem::take(&mut self.places).into_values().filter_map(|(_, waker)| waker));
+        self.place(ticket, joined);
+        self.busy = None;
     }
 }
 
@@ -169,6 +235,27 @@ pub(crate) struct Ticket {
 }
 
 impl Ticket {
+    /// Moves a new ticket to the line of the readers of its names.
+    pub(crate) fn for_reader(mut self) -> Self {
+        self.line |= READERS;
+        self
+    }
+
+    /// Moves a new ticket to the line of the calls that need any one of its names.
+    pub(crate) fn for_any_name(mut self) -> Self {
+        self.line |= ANY_NAME;
+        self
+    }
+
+    pub(crate) fn is_queued(&self) -> bool {
+        self.queued
+    }
+
+    /// Leaves the line and passes the turn on. If the call joins again, it returns to its previous position.
+    pub(crate) fn step_aside(&mut self) {
+        drop(self.take());
+    }
+
     /// Joins the line, and returns whether anybody is ahead. If not, its round begins, and has this timeout.
     pub(crate) fn join(&mut self, now: Instant, timeout: Duration) -> bool {
         self.queued = true;
@@ -177,6 +264,7 @@ impl Ticket {
             if is_behind {
                 line.place(self.number, now);
             } else {
+                line.finding = Finding::Unknown;
                 (line.busy, line.until) = (Some((self.number, Stage::Round)), Some(now + timeout + GRACE));
             }
             is_behind
@@ -222,9 +310,78 @@ impl Ticket {
         });
     }
 
-    /// The owner was refused, so the calls behind it need not try.
-    pub(crate) fn tried(&self, now: Instant) {
-        self.if_queued(|line| line.tried = Some(now));
+    /// Records that the owner was refused after an attempt that `took` this long, so the calls behind it need
+    /// not try.
+    pub(crate) fn tried(&self, now: Instant, took: Duration) {
+        self.if_queued(|line| (line.tried, line.attempt_time) = (Some(now), Some(took)));
+    }
+
+    pub(crate) fn attempt_time(&self) -> Option<Duration> {
+        self.if_queued(|line| line.attempt_time).flatten()
+    }
+
+    pub(crate) fn set_finding(&self, finding: Finding) {
+        self.if_queued(|line| line.finding = finding);
+    }
+
+    /// Returns the last refusal in this line, if the lock was held when it was last tried.
+    pub(crate) fn known_refusal(&self) -> Option<LostRound> {
+        self.if_queued(|line| line.finding.as_refusal()).flatten()
+    }
+
+    /// Decides whether a call that has run out of time behind other calls makes a final attempt.
+    ///
+    /// Thousands of calls can time out together, and their attempts would overload the nodes. If the lock is
+    /// known to be held, at most one call per `interval` makes an attempt. The other calls get the known
+    /// refusal from this method.
+    pub(crate) fn instead_of_final_attempt(&self, now: Instant, interval: Duration) -> Option<LostRound> {
+        self.if_queued(|line| {
+            // An attempt from before this call began says nothing about the time that it has waited.
+            let joined = line.place(self.number, now);
+            if line
+                .final_attempt
+                .is_some_and(|last| joined < last && now.saturating_duration_since(last) < interval)
+            {
+                return line.finding.as_refusal();
+            }
+            line.final_attempt = Some(now);
+            None
+        })
+        .flatten()
+    }
+
+    /// Lets the next reader start at once, unless this reader completes a batch or the last reader was
+    /// refused. In that case, this reader keeps the turn, and the others wait for the result of its attempt.
+    pub(crate) fn begin_reading(&mut self) {
+        let has_room = self.if_queued(|line| {
+            line.readers_in_flight = READER_BATCH.min(line.readers_in_flight + 1);
+            line.readers_in_flight < READER_BATCH
+        });
+        if has_room == Some(true) {
+            self.step_aside();
+        }
+    }
+
+    /// Records that a reader has acquired its lock. If it had kept the turn, the next batch starts.
+    pub(crate) fn reader_admitted(&mut self) {
+        // The nodes reply in order, so all attempts before that of the last reader in a batch have ended too.
+        let ended = if self.queued { READER_BATCH } else { 1 };
+        self.with(|line| line.readers_in_flight = line.readers_in_flight.saturating_sub(ended));
+        self.step_aside();
+    }
+
+    /// Records that a reader's attempt has failed. The readers now wait in line, and only the first of them
+    /// retries.
+    pub(crate) fn reader_refused(&mut self, now: Instant, timeout: Duration) {
+        self.with(|line| line.readers_in_flight = READER_BATCH);
+        if !self.queued {
+            self.join(now, timeout);
+        }
+    }
+
+    /// Reads or changes the names that were found free for the calls in this line.
+    pub(crate) fn free_names<T>(&self, change: impl FnOnce(&mut Vec<Resources>) -> T) -> T {
+        self.with(|line| change(&mut line.free_names))
     }
 
     /// The owner has won the lock, so one that was held before has lapsed. Others wait for its end.
@@ -237,6 +394,7 @@ impl Ticket {
             }
             line.places.remove(&self.number);
             (line.busy, line.until, line.tried) = (Some((self.number, Stage::Lock)), Some(until), Some(now));
+            line.finding = Finding::Held;
         });
     }
 
@@ -264,8 +422,14 @@ impl Ticket {
     /// Whether a call of this lock manager has the lock on the names, fenced or not.
     pub(crate) fn is_held(&self, now: Instant) -> bool {
         let lines = self.waiters.lines();
-        let mut both = [self.line, self.line ^ 1].into_iter().filter_map(|line| lines.by_hash.get(&line));
+        let exclusive = self.line & !(READERS | ANY_NAME);
+        let mut both = [exclusive, exclusive ^ 1].into_iter().filter_map(|line| lines.by_hash.get(&line));
         both.any(|line| matches!(line.busy, Some((_, Stage::Lock))) && line.until > Some(now))
+    }
+
+    /// Records the backoff state and the attempt time of a call that has acquired its lock.
+    pub(crate) fn record_win(&self, rivals: Rivals, took: Duration) {
+        self.with(|line| (line.rivals, line.attempt_time) = (rivals, Some(took)));
     }
 
     /// Reads or changes what the process knows of others that want the names.
@@ -295,9 +459,10 @@ impl Ticket {
         let output = change(line);
         let turn = line.busy.filter(|(_, stage)| *stage == Stage::Turn);
         let waker = turn.and_then(|(next, _)| line.places.get_mut(&next)?.1.take());
+        let others = mem::take(&mut line.to_wake);
         // A waker is foreign code.
         drop(lines);
-        waker.into_iter().for_each(Waker::wake);
+        waker.into_iter().chain(others).for_each(Waker::wake);
         output
     }
 }
@@ -311,6 +476,13 @@ impl Drop for Ticket {
 /// How late the owner of a turn may be, for example because its runtime stands still.
 pub(crate) const GRACE: Duration = Duration::from_millis(500);
 const IDLE_LINES: usize = 100;
+/// How many readers of the same names may have an attempt in flight. A server answers this many requests
+/// within a few milliseconds, so a batch stays far below the shortest node timeout.
+const READER_BATCH: u32 = 256;
+/// The bits that tell the lines for the same names apart. The lowest bit is set for locks with a fencing
+/// token.
+const READERS: u64 = 0b010;
+const ANY_NAME: u64 = 0b100;
 
 #[cfg(test)]
 #[allow(clippy::disallowed_methods)]

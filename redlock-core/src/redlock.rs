@@ -73,7 +73,7 @@ impl Redlock {
     /// Calls of one lock manager, clones included, that want exactly the same names queue in the order in
     /// which they were first polled, and one at a time makes attempts. When the lock ends here, the next
     /// call gets it in one round trip. A call in the queue uses up its retries with the time of their
-    /// delays. When none is left, it asks the nodes once.
+    /// delays. When none is left, it makes a final attempt, unless another queued call has just done so.
     ///
     /// Between processes, there is no order. One that has the lock again and again lets others go first for
     /// a moment every half a second, or each time once it knows of them.
@@ -122,9 +122,9 @@ impl Redlock {
     /// # }
     /// ```
     ///
-    /// An attempt begins with a name at random. When that is held, it asks the nodes for the others, and tries
-    /// those that are free. If none is, the call waits until one of them is released. Calls of one lock manager
-    /// with exactly the same names wait in line, in the order of their arrival.
+    /// The call first tries a random name. If that name is held, it asks the nodes which names are free and
+    /// tries those. If none is free, it waits until one is released. Calls of one lock manager for exactly
+    /// the same names wait in FIFO order, and acquire different names concurrently when several become free.
     ///
     /// [`Error::Contended`] means that all of the names are held.
     pub fn lock_any(&self, resources: impl Into<Resources>, ttl: Duration) -> LockRequest {
@@ -270,7 +270,7 @@ impl Redlock {
     /// Dropping the future releases the taken keys, in the background, also before a
     /// [`min_hold`](LockParts::min_hold) has passed.
     pub async fn from_parts(&self, parts: &LockParts) -> Result<Lock, Error> {
-        let Manager { nodes, waiters } = &*self.manager;
+        let Manager { nodes, waiters, .. } = &*self.manager;
         let resources = Resources::from(&parts.resources[..]);
         resources.validate()?;
         let ttl = nodes.ttl(parts.ttl)?;

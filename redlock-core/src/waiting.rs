@@ -16,7 +16,7 @@ use crate::{
     backend::inspect::HolderPrefix,
     error::{Error, LostRound, Refusal, reply::NodeOutcome},
     manager::Manager,
-    queue::{GRACE, Ticket, View},
+    queue::{Finding, GRACE, Ticket, View},
     round::{Bounds, Rollback, annotation::why_refused, best_effort::hold_back, nodes::Nodes},
     rules::{
         quorum::LossReason,
@@ -59,13 +59,21 @@ impl<'a> Waiting<'a> {
         Self { nodes, terms, attempts, ticket, begun, was_told: false, rivals, held_back: None }
     }
 
-    /// Waits for the turn of a call that begins now. Readers and single attempts stand in no line.
-    pub(crate) async fn for_turn(Manager { nodes, waiters }: &'a Manager, terms: &'a Terms) -> Self {
-        let mut call = Self::new(nodes, terms, waiters.ticket(&terms.resources, terms.fenced));
-        let (stands_in_line, timeout) =
-            (!terms.retry.is_single() && !terms.shared, call.attempts.node_timeout);
+    /// Waits for the turn of a call that begins now. A call that makes only a single attempt does not queue.
+    pub(crate) async fn for_turn(
+        Manager { nodes, waiters, .. }: &'a Manager,
+        terms: &'a Terms,
+    ) -> Result<Self, Error> {
+        let stands_in_line = !terms.retry.is_single();
+        let ticket = waiters.ticket(&terms.resources, terms.fenced);
+        let mut call = Self::new(
+            nodes,
+            terms,
+            if stands_in_line && terms.shared { ticket.for_reader() } else { ticket },
+        );
+        let timeout = call.attempts.node_timeout;
         if stands_in_line && call.ticket.join(call.begun, timeout) && call.has_delay() {
-            rarely(call.wait(pending())).await;
+            rarely(call.wait(pending())).await?;
         } else if !stands_in_line && call.ticket.follow_release(call.begun) {
             let ticket = call.ticket.take();
             rarely(call.briefly(timeout, ticket.turn())).await;
@@ -75,29 +83,40 @@ impl<'a> Waiting<'a> {
                 call.ticket.rivals(|known| (known.comes_back(call.begun, !stands_in_line), *known));
             if !away.is_zero() && rivals.are_likely() && call.has_delay() {
                 let reports = Reports::new(nodes, &terms.resources, terms.fenced);
-                rarely(call.wait(reports.let_others_go_first(away, &mut rivals).map(|()| true))).await;
+                rarely(call.wait(reports.let_others_go_first(away, &mut rivals).map(|()| true))).await?;
             } else if !away.is_zero() {
                 rarely(call.briefly(away, pending())).await;
             }
             call.rivals = rivals;
         }
-        call
+        Ok(call)
     }
 
     /// How much time the next attempt has.
     pub(crate) fn begin(&mut self) -> Bounds {
+        if self.is_queueing_reader() {
+            self.ticket.begin_reading();
+        }
         self.attempts.begin(self.begun)
+    }
+
+    fn is_queueing_reader(&self) -> bool {
+        self.terms.shared && !self.terms.retry.is_single()
     }
 
     /// Waits until another attempt is worth it, after one that was lost. An error when none follows.
     pub(crate) async fn until_next(&mut self, rollback: Rollback, lost: LostRound) -> Result<(), Error> {
         let (nodes, now) = (self.nodes, self.nodes.now());
         let next = self.attempts.after(&lost, self.begun, now, &|most| nodes.draw_time(most));
+        if self.is_queueing_reader() {
+            self.ticket.reader_refused(now, self.attempts.node_timeout);
+        }
+        self.share_finding(&lost, now);
         if lost.reason == LossReason::Refused {
             let holder = if let Next::WhenFree(holder) = next { Some(holder) } else { None };
             self.rivals.refused(now - self.begun, holder.filter(|_| self.was_told));
             // Where replies were missing instead, another call may have more time for them.
-            self.ticket.tried(now);
+            self.ticket.tried(now, now - self.begun);
         }
         let mut refusal = Refusal::default();
         match next {
@@ -105,7 +124,7 @@ impl<'a> Waiting<'a> {
                 rollback.begin().await;
                 self.again(false);
             }
-            Next::WhenFree(holder) => self.until_free(rollback, &lost, holder).await,
+            Next::WhenFree(holder) => self.until_free(rollback, &lost, holder).await?,
             Next::RetrySplitVote(longest_delay) => {
                 self.settle(rollback).await;
                 self.briefly(nodes.draw_time(longest_delay), pending()).await;
@@ -122,12 +141,30 @@ impl<'a> Waiting<'a> {
         Err(self.attempts.why(lost).into_acquire_error(&self.terms.resources).refused(refusal))
     }
 
+    /// Tells the other calls in line what a failed attempt has found. If the call's timeout cut the attempt
+    /// short, the attempt shows nothing about the nodes, so the call uses what the other calls have found
+    /// instead.
+    fn share_finding(&mut self, lost: &LostRound, now: Instant) {
+        if lost.reason == LossReason::Refused {
+            if self.attempts.found_holder() && self.ticket.is_queued() {
+                self.ticket.set_finding(Finding::Refused(Box::new(lost.clone())));
+            }
+        } else if self.attempts.left(now).is_zero() {
+            self.ticket.known_refusal().into_iter().for_each(|refusal| self.attempts.adopt_refusal(refusal));
+        } else if lost.is_certain {
+            self.ticket.set_finding(Finding::Unknown);
+        }
+    }
+
     /// The call has won, in a round that took so long. Returns its place in the line, for its lock.
     pub(crate) fn won(&mut self, took: Duration) -> Ticket {
+        if self.is_queueing_reader() {
+            self.ticket.reader_admitted();
+        }
         // Readers are no rivals, as they do not take turns.
         if !self.terms.shared && self.held_back.is_none() {
             self.rivals.won(took);
-            self.ticket.rivals(|rivals| *rivals = self.rivals);
+            self.ticket.record_win(self.rivals, took);
         }
         self.ticket.take()
     }
@@ -146,13 +183,24 @@ impl<'a> Waiting<'a> {
 
     /// Waits for the turn, the end of the delay, or until the nodes have `reported` that the names may be
     /// free. With `false`, they cannot tell.
-    pub(crate) async fn wait(&mut self, reported: impl Future<Output = bool> + Send) {
+    ///
+    /// Returns an error if the call has run out of time in the queue, and a final attempt would be pointless.
+    pub(crate) async fn wait(&mut self, reported: impl Future<Output = bool> + Send) -> Result<(), Error> {
         let (nodes, mut reported) = (self.nodes, pin!(reported.fuse()));
         let was_told = loop {
             let now = nodes.now();
             let view = self.ticket.look(now, self.attempts.pace);
+            let is_behind = matches!(view, View::Behind(_));
+            if is_behind && let Some(took) = self.ticket.attempt_time() {
+                self.attempts.learn(took);
+            }
             let pause = self.attempts.pause(view, now, &|most| nodes.draw_time(most));
-            let Pause::Wait(until) = pause else { break false };
+            let Pause::Wait(until) = pause else {
+                if is_behind {
+                    self.skip_final_attempt(now)?;
+                }
+                break false;
+            };
             let turn = pin!(within(&**nodes.runtime(), until - now, self.ticket.turn()));
             if view != View::First {
                 turn.await;
@@ -165,6 +213,17 @@ impl<'a> Waiting<'a> {
             }
         };
         self.again(was_told);
+        Ok(())
+    }
+
+    /// Fails with the line's known refusal if another call has just made a final attempt.
+    fn skip_final_attempt(&self, now: Instant) -> Result<(), Error> {
+        let Some(known) = self.ticket.instead_of_final_attempt(now, self.attempts.node_timeout) else {
+            return Ok(());
+        };
+        let error =
+            LostRound { attempts: self.attempts.made, ..known }.into_acquire_error(&self.terms.resources);
+        Err(error.refused(Refusal { is_own: self.ticket.is_held(now), ..Refusal::default() }))
     }
 
     /// Waits for an event for so long, and for half of the time of the call at most.
@@ -180,7 +239,12 @@ impl<'a> Waiting<'a> {
     }
 
     /// Waits until the names may be free, after a round that was lost to this holder.
-    async fn until_free(&mut self, rollback: Rollback, lost: &LostRound, holder: Holder) {
+    async fn until_free(
+        &mut self,
+        rollback: Rollback,
+        lost: &LostRound,
+        holder: Holder,
+    ) -> Result<(), Error> {
         let (nodes, terms, token) = (self.nodes, self.terms, rollback.token());
         rollback.begin().await;
         let refused = lost.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
@@ -200,15 +264,16 @@ impl<'a> Waiting<'a> {
         self.attempts.delays.grow(holder == Holder::Same);
         let (reports, mut rivals) = (Reports::new(nodes, &terms.resources, terms.fenced), self.rivals);
         if terms.shared && readers.contains(&Some(true)) && !readers.contains(&Some(false)) {
-            self.wait(reports.until_readers_may()).await;
+            self.wait(reports.until_readers_may()).await?;
         } else {
             // Where no node has refused, only time helps.
             self.wait(async {
                 !readers.is_empty() && reports.until_free(&lost.replies, &mut rivals, eager).await
             })
-            .await;
+            .await?;
         }
         self.rivals = rivals;
+        Ok(())
     }
 
     /// Waits until the keys of the last attempt are removed. A call that has waited in vain, or that has a

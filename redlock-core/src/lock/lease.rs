@@ -235,7 +235,7 @@ impl LeaseState {
     /// Ends the lease in this process: it is released, lost, or handed over. Returns whether it was still
     /// valid.
     pub(crate) fn end(&self) -> bool {
-        let disputed = self.claim.ledger.close();
+        self.claim.ledger.close();
         let (was_over, valid_until) = {
             let mut state = self.state();
             (mem::replace(&mut state.over, true), state.valid_until)
@@ -244,10 +244,7 @@ impl LeaseState {
         if was_over {
             return false;
         }
-        let (Claim { resources, token, shared, .. }, now) = (&*self.claim, self.nodes.now());
-        if !shared {
-            self.ticket().rivals(|rivals| rivals.released(disputed, self.since, now));
-        }
+        let (Claim { resources, token, .. }, now) = (&*self.claim, self.nodes.now());
         self.telemetry.ended(self.nodes.telemetry(), now, resources, token, valid_until);
         now < valid_until
     }
@@ -297,9 +294,17 @@ impl LeaseState {
         annotation::remove_later(nodes, claim);
     }
 
-    /// The place in the queue of the process: dropping it passes the turn on.
+    /// Takes the lock's place in the queue of the process. Dropping the ticket passes the turn on.
+    ///
+    /// The pause that lets other processes acquire the lock counts from here, because this is when the
+    /// release is sent. A dropped lock gets here only when its last lease is dropped.
     pub(crate) fn take_ticket(&self) -> Ticket {
-        self.ticket().take()
+        let ticket = self.ticket().take();
+        if ticket.is_queued() {
+            let (disputed, now) = (self.claim.ledger.close(), self.nodes.now());
+            ticket.rivals(|rivals| rivals.released(disputed, self.since, now));
+        }
+        ticket
     }
 
     fn ticket(&self) -> MutexGuard<'_, Ticket> {

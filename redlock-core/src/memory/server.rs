@@ -160,12 +160,13 @@ impl Server {
 }
 
 impl Contents {
-    /// The watches whose keys are free, or expire at another time than before.
+    /// Removes the watches that were cancelled, or whose keys are free or have a new expiry.
     fn take_changed(&mut self, now: Instant) -> Vec<Watching> {
         let (keys, held_back) = (&self.keys, &self.held_back);
         let is_changed = |watching: &mut Watching| {
             let keys = if watching.shared { held_back } else { keys };
-            last_expiry(keys, &watching.resources, now) != Some(watching.expires)
+            watching.changed.is_canceled()
+                || last_expiry(keys, &watching.resources, now) != Some(watching.expires)
         };
         self.watches.extract_if(.., is_changed).collect()
     }
@@ -173,10 +174,6 @@ impl Contents {
     fn watch(&mut self, resources: &Resources, shared: bool, now: Instant) -> Outcome {
         let keys = if shared { &self.held_back } else { &self.keys };
         let Some(expires) = last_expiry(keys, resources, now) else { return Outcome::Yes };
-        if self.watches.len() == self.watches.capacity() {
-            // Before it grows: watches come and go while the keys stay.
-            self.watches.retain(|watching| !watching.changed.is_canceled());
-        }
         let (sender, changed) = oneshot::channel();
         self.watches.push(Watching { resources: resources.clone(), shared, expires, changed: sender });
         Outcome::Held(Armed { changed, expires })

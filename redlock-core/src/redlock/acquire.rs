@@ -16,7 +16,7 @@ use crate::{
 pub(crate) async fn acquire(manager: &Manager, terms: &Terms) -> Result<Lock, Error> {
     // Declared before the attempts, and so dropped after them: the releases of one that is cancelled go out
     // before the next call has its turn.
-    let mut waiting = Waiting::for_turn(manager, terms).await;
+    let mut waiting = Waiting::for_turn(manager, terms).await?;
     loop {
         for release in manager.nodes.releases_ahead_of(&terms.resources) {
             release.start().await;

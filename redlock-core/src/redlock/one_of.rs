@@ -1,9 +1,18 @@
-//! A lock on one of several names. Each is tried as a single lock, so it is as safe as one.
+//! Acquires any one of several names, for `lock_any` and semaphores.
+//!
+//! Each name is tried as an ordinary lock, so this is as safe as any other lock. The work here is to find a
+//! free name with few requests, and to keep all names in use when many calls are waiting:
+//!
+//! * While no call is waiting, a call tries a random name. This usually succeeds in one round trip.
+//! * Otherwise the calls wait in line. The first call inspects all names with one request per node, and
+//!   leaves the list of free names for the calls behind it. If none is free, it waits for a release
+//!   notification.
+//! * A call passes the turn on as soon as it has picked a name, so free names are acquired concurrently. If
+//!   its attempt fails, it looks for another name, and returns to its position in the line if there is none.
 
 use std::{
     cmp::Reverse,
     future::ready,
-    mem,
     time::{Duration, Instant},
 };
 
@@ -19,146 +28,228 @@ use crate::{
     error::{Error, LostRound},
     lock::Lock,
     manager::Manager,
+    queue::{Finding, GRACE, Ticket, reservations::Reservation},
     redlock::acquire::acquire,
     resources::Resources,
-    round::nodes::Nodes,
     rules::{quorum::quorum, rivals::Rivals},
     terms::Terms,
     waiting::{Waiting, attempts::Attempts, reports::Reports},
 };
 
-/// Tries the names until one is won. Between its attempts, a call waits until one of them may be free, behind
-/// those of the same manager that want one of the same names, too.
+/// Tries the names until the call acquires one of them or runs out of retries.
 pub(crate) async fn acquire_one_of(manager: &Manager, terms: &Terms) -> Result<Lock, Error> {
-    let (nodes, names) = (&manager.nodes, &terms.resources);
-    // No lock has an empty name. It keeps this line apart from that of a lock on all of the names.
-    let line: Resources = names.iter().chain([""]).collect();
-    let mut waiting = Waiting::new(nodes, terms, manager.waiters.ticket(&line, terms.fenced));
+    let nodes = &manager.nodes;
+    let ticket = manager.waiters.ticket(&terms.resources, terms.fenced).for_any_name();
+    let mut waiting = Waiting::new(nodes, terms, ticket);
     let Attempts { node_timeout, give_up, .. } = waiting.attempts;
     let mut search = Search { manager, terms, node_timeout, give_up, attempts: 0 };
-    let mut stands_in_line = !terms.retry.is_single() && waiting.ticket.join(waiting.begun, node_timeout);
-    let mut next = None;
-    if !stands_in_line {
-        // Where nobody waits, calls may try at the same time.
-        drop(waiting.ticket.take());
+    let mut first = None;
+    let is_behind = !terms.retry.is_single() && waiting.ticket.join(waiting.begun, node_timeout);
+    if is_behind && waiting.has_delay() {
+        waiting.wait(search.until_one_is_free(&mut first)).await?;
+    } else if !is_behind && terms.retry.allows_attempt_after(1) {
         // A call with only one attempt must not spend it on a guess.
-        next = terms.retry.allows_attempt_after(1).then(|| search.any());
-    } else if waiting.has_delay() {
-        waiting.wait(until_one_is_free(nodes, terms, &mut next)).await;
+        first = search.guess();
     }
     let mut searches: u32 = 0;
     loop {
-        let lost = match search.attempt(next.take()).await {
+        let lost = match search.run(first.take(), &mut waiting.ticket).await {
             Err(lost @ (Error::Contended(_) | Error::NoQuorum(_))) => lost,
             decided => return decided,
         };
         let (are_held, now) = (matches!(lost, Error::Contended(_)), nodes.now());
+        if !terms.retry.is_single() && !waiting.ticket.is_queued() {
+            waiting.ticket.join(now, node_timeout);
+        }
         if are_held {
             waiting.attempts.learn(now - waiting.begun);
+            waiting.ticket.tried(now, now - waiting.begun);
+            waiting.ticket.set_finding(Finding::Held);
+        } else if search.is_out_of_time() && waiting.ticket.known_refusal().is_some() {
+            // The call's timeout cut the search short, which shows nothing about the nodes.
+            return Err(search.held());
+        } else {
+            waiting.ticket.set_finding(Finding::Unknown);
         }
         // A search that finds every name held makes no attempt, but it still counts towards `max_attempts`.
         searches = searches.saturating_add(1);
         if !terms.retry.allows_attempt_after(searches.max(search.attempts)) || !waiting.has_delay() {
             return Err(lost);
         }
-        if !mem::replace(&mut stands_in_line, true) {
-            waiting.ticket.join(now, node_timeout);
-        }
         waiting.attempts.delays.grow(true);
-        // Where too few nodes reply, the names may be free, and only time helps.
-        waiting.wait(async { are_held && until_one_is_free(nodes, terms, &mut next).await }).await;
+        // If too few nodes replied, the names may be free already, and a notification would only cause a busy loop.
+        let waited = waiting.wait(async { are_held && search.until_one_is_free(&mut first).await }).await;
+        if let Err(known) = waited {
+            return Err(if are_held { lost } else { known });
+        }
     }
 }
 
-/// Waits for the first name that may be `free`. Returns `false` if too few nodes can tell.
-async fn until_one_is_free(nodes: &Nodes, terms: &Terms, free: &mut Option<Resources>) -> bool {
-    let until_free = |name: Resources| async move {
-        let reports = Reports::new(nodes, &name, terms.fenced);
-        // Of several names, some are extended all the time.
-        reports.until_free(&[], &mut Rivals::default(), false).await.then_some(name)
-    };
-    let watching: FuturesUnordered<_> = terms.resources.iter().map(Resources::from).map(until_free).collect();
-    *free = watching.filter_map(ready).next().await;
-    free.is_some()
+/// A name that a call is about to try.
+struct Candidate<'a> {
+    name: Resources,
+    _reservation: Option<Reservation<'a>>,
 }
 
-/// The attempts of one call.
+/// The state of one call's search for a free name.
 struct Search<'a> {
     manager: &'a Manager,
     terms: &'a Terms,
     /// How long a node may take to reply.
     node_timeout: Duration,
-    /// When the call has to end, if it is bounded.
+    /// When the call has to end, if it has a timeout.
     give_up: Option<Instant>,
-    /// How many there have been.
+    /// How many attempts the call has made.
     attempts: u32,
 }
 
-impl Search<'_> {
-    fn any(&self) -> Resources {
+/// The result of inspecting all names.
+struct Inspection {
+    /// The names that may be free, with the most promising name last.
+    free: Vec<Resources>,
+    /// Whether a quorum of the nodes replied. If not, only attempts can show whether the names are held.
+    is_reliable: bool,
+}
+
+impl<'a> Search<'a> {
+    /// Picks a random name that this lock manager is neither holding nor trying.
+    fn guess(&self) -> Option<Candidate<'a>> {
         let names = self.terms.resources.as_slice();
-        Resources::from(&names[self.manager.nodes.with_entropy(|rng| rng.random_range(0..names.len()))])
+        let (before, after) =
+            names.split_at(self.manager.nodes.with_entropy(|rng| rng.random_range(0..names.len())));
+        after.iter().chain(before).find_map(|name| self.reserve(name.as_str().into()))
     }
 
-    /// Tries `first`, and then each other name that may be free.
-    async fn attempt(&mut self, first: Option<Resources>) -> Result<Lock, Error> {
-        let mut lost = None;
-        let mut left: Vec<Resources> = first.iter().cloned().collect();
-        let mut has_looked = false;
-        loop {
-            let is_out_of_time = self.left().is_some_and(|left| left.is_zero());
-            if (is_out_of_time || !self.terms.retry.allows_attempt_after(self.attempts))
-                && let Some(lost) = lost
-            {
-                return Err(lost);
-            }
-            let Some(name) = left.pop() else {
-                if has_looked {
-                    return Err(lost.unwrap_or_else(|| self.held()));
+    /// Reserves a name, unless this lock manager is holding or trying it.
+    fn reserve(&self, name: Resources) -> Option<Candidate<'a>> {
+        let Manager { nodes, waiters, reservations } = self.manager;
+        let now = nodes.now();
+        if waiters.is_held(&name, now) {
+            return None;
+        }
+        let reservation = reservations.reserve(&name.as_slice()[0], now, now + self.node_timeout + GRACE)?;
+        Some(Candidate { name, _reservation: Some(reservation) })
+    }
+
+    /// Waits until a name may be free, and reserves it as `found`. Returns `false` if too few nodes send
+    /// notifications.
+    async fn until_one_is_free(&self, found: &mut Option<Candidate<'a>>) -> bool {
+        let nodes = &self.manager.nodes;
+        let until_free = |name: Resources| async move {
+            let reports = Reports::new(nodes, &name, self.terms.fenced);
+            // Among many names, some are being extended at any time, so a change does not imply a release.
+            while reports.until_free(&[], &mut Rivals::default(), false).await {
+                if let Some(candidate) = self.reserve(name.clone()) {
+                    return Some(candidate);
                 }
-                has_looked = true;
-                left = self.free().await;
-                left.retain(|name| Some(name) != first.as_ref());
-                continue;
-            };
-            let error = match self.try_one(&name).await {
-                Err(error @ (Error::Contended(_) | Error::Rejected(_))) => error,
-                decided => return decided,
-            };
-            // One name that no lock can have, as its key is of another type, must not hide that the others
-            // are held.
-            if !matches!((&lost, &error), (Some(Error::Contended(_)), Error::Rejected(_))) {
-                lost = Some(error);
+                // Another call has picked this name, but its attempt has not reached the nodes yet.
+                nodes.runtime().sleep(RESERVED_NAME_PAUSE).await;
+            }
+            None
+        };
+        let watching: FuturesUnordered<_> =
+            self.terms.resources.iter().map(Resources::from).map(until_free).collect();
+        *found = watching.filter_map(ready).next().await;
+        found.is_some()
+    }
+
+    /// Tries one promising name, and then every other name that may be free.
+    async fn run(&mut self, mut first: Option<Candidate<'a>>, ticket: &mut Ticket) -> Result<Lock, Error> {
+        let mut inspection = None;
+        if first.is_none() && ticket.is_queued() {
+            first = self.take_listed_name(ticket);
+        }
+        if first.is_none() && ticket.is_queued() {
+            match self.inspect().await {
+                Inspection { free, is_reliable: true } => {
+                    ticket.free_names(|listed| *listed = free);
+                    first = Some(self.take_listed_name(ticket).ok_or_else(|| self.held())?);
+                }
+                unreliable => inspection = Some(unreliable),
             }
         }
+        let (mut lost, mut tried) = (None, None);
+        if let Some(candidate) = first {
+            ticket.step_aside();
+            tried = Some(candidate.name.clone());
+            if let Some(lock) = self.try_one(candidate, &mut lost).await? {
+                return Ok(lock);
+            }
+            // Other clients are taking names too, so the list is out of date.
+            ticket.free_names(Vec::clear);
+        }
+        if lost.is_none() || self.may_continue() {
+            let Inspection { free, is_reliable } = match inspection {
+                Some(inspection) => inspection,
+                None => self.inspect().await,
+            };
+            for name in free.into_iter().rev().filter(|name| Some(name) != tried.as_ref()) {
+                if lost.is_some() && !self.may_continue() {
+                    break;
+                }
+                let candidate = if is_reliable {
+                    self.reserve(name)
+                } else {
+                    Some(Candidate { name, _reservation: None })
+                };
+                if let Some(candidate) = candidate
+                    && let Some(lock) = self.try_one(candidate, &mut lost).await?
+                {
+                    return Ok(lock);
+                }
+            }
+        }
+        Err(lost.unwrap_or_else(|| self.held()))
+    }
+
+    /// Takes the next name from the list of free names that the calls in this line share.
+    fn take_listed_name(&self, ticket: &Ticket) -> Option<Candidate<'a>> {
+        std::iter::from_fn(|| ticket.free_names(Vec::pop)).find_map(|name| self.reserve(name))
+    }
+
+    fn may_continue(&self) -> bool {
+        !self.is_out_of_time() && self.terms.retry.allows_attempt_after(self.attempts)
+    }
+
+    fn is_out_of_time(&self) -> bool {
+        self.left().is_some_and(|left| left.is_zero())
     }
 
     fn left(&self) -> Option<Duration> {
         self.give_up.map(|give_up| give_up.saturating_duration_since(self.manager.nodes.now()))
     }
 
-    /// The error of a call that had no attempt.
+    /// Returns the error for a search that found every name held without making an attempt.
     fn held(&self) -> Error {
         LostRound { attempts: self.attempts, ..LostRound::behind_others() }
             .into_acquire_error(&self.terms.resources)
     }
 
-    /// A single attempt, which decides between calls that try at the same time.
-    async fn try_one(&mut self, name: &Resources) -> Result<Lock, Error> {
-        let tried = acquire(self.manager, &self.terms.once(name, self.attempts, self.left())).await;
-        match tried {
-            Ok(lock) => Ok(lock.after(self.attempts)),
-            Err(error) => {
-                let error = error.of_one_among(&self.terms.resources, self.attempts);
-                self.attempts = error.report().map_or(self.attempts, |report| report.attempts);
-                Err(error)
-            }
+    /// Tries one name. If another name may still succeed, this returns `None` and records the error in `lost`.
+    async fn try_one(
+        &mut self,
+        candidate: Candidate<'_>,
+        lost: &mut Option<Error>,
+    ) -> Result<Option<Lock>, Error> {
+        let error = match acquire(self.manager, &self.terms.once(&candidate.name, self.attempts, self.left()))
+            .await
+        {
+            Ok(lock) => return Ok(Some(lock.after(self.attempts))),
+            Err(error) => error.of_one_among(&self.terms.resources, self.attempts),
+        };
+        self.attempts = error.report().map_or(self.attempts, |report| report.attempts);
+        match (&*lost, &error) {
+            // A name that can never be locked, because its key has another type, must not hide that the others are held.
+            (Some(Error::Contended(_)), Error::Rejected(_)) => {}
+            (_, Error::Contended(_) | Error::Rejected(_)) => *lost = Some(error),
+            _ => return Err(error),
         }
+        Ok(None)
     }
 
-    /// The names that a quorum may grant by what the first nodes to reply have there, those last that most of
-    /// them call free, and otherwise in random order. A node that cannot tell rules nothing out.
-    async fn free(&self) -> Vec<Resources> {
+    /// Asks the nodes which names are free, and waits for the first quorum of replies. Names that are equally
+    /// promising are in random order, so that different processes try different names.
+    async fn inspect(&self) -> Inspection {
         let (nodes, names, quorum) =
             (&self.manager.nodes, &self.terms.resources, quorum(self.manager.nodes.len()));
         let timeout = self.left().map_or(self.node_timeout, |left| left.min(self.node_timeout));
@@ -178,6 +269,12 @@ impl Search<'_> {
         let mut free: Vec<_> = held.into_iter().zip(names).filter(|(held, _)| *held < quorum).collect();
         nodes.with_entropy(|rng| free.shuffle(rng));
         free.sort_by_key(|(held, _)| Reverse(*held));
-        free.into_iter().map(|(_, name)| name.into()).collect()
+        Inspection {
+            free: free.into_iter().map(|(_, name)| name.into()).collect(),
+            is_reliable: replied >= quorum,
+        }
     }
 }
+
+/// How long to wait before watching a name again that is free on the nodes but reserved by another call.
+const RESERVED_NAME_PAUSE: Duration = Duration::from_millis(10);

@@ -126,6 +126,14 @@ impl<'a> Attempts<'a> {
         }
     }
 
+    /// Uses another call's refusal as the result, unless an attempt of this call has already shown why it failed.
+    pub(crate) fn adopt_refusal(&mut self, refusal: LostRound) {
+        if self.past.shown.is_none() {
+            self.past.shown = Some(refusal);
+            self.past.split_votes.record_holder();
+        }
+    }
+
     /// Returns whether any round has found a client that holds the lock.
     pub(crate) fn found_holder(&self) -> bool {
         self.past.split_votes.found_holder()
@@ -137,8 +145,6 @@ impl<'a> Attempts<'a> {
             View::First if now < self.due => Pause::Wait(self.due),
             View::First | View::Turn => Pause::Ask,
             View::Behind(until) => {
-                // Without a round of its own, the call reserves no time for a long one.
-                self.learn(Duration::ZERO);
                 if !self.has_delay(now, draw) {
                     return Pause::Ask;
                 }

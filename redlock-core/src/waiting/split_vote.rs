@@ -96,6 +96,11 @@ impl SplitVotes {
         self.retries > 0
     }
 
+    /// Records that another call of this lock manager has found a holder.
+    pub(super) fn record_holder(&mut self) {
+        self.found_holder = true;
+    }
+
     pub(super) fn found_holder(&self) -> bool {
         self.found_holder
     }

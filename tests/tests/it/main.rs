@@ -106,6 +106,7 @@ mod sim {
     pub(crate) mod odd_nodes;
     mod one_of;
     mod one_server;
+    mod overload;
     mod panics;
     pub(crate) mod queue;
     mod readers_and_writers;

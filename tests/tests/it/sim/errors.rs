@@ -115,6 +115,6 @@ fn a_report_counts_the_rounds_of_the_call_that_failed() {
         });
         let lost = lost.await.unwrap_err();
         assert!(matches!(lost, Error::Lost(_)), "{lost}");
-        assert_eq!(attempts(&lost), 0, "others have tried to extend");
+        assert_eq!(attempts(&lost), 1, "the last background extension");
     });
 }
