@@ -1,4 +1,5 @@
-# Alerts for Prometheus, explained in observability.md; adapt the bounds. `tests/alerts` tests them.
+# Prometheus alerting rules, explained in observability.md and tested by `tests/alerts`.
+# Adjust the thresholds to your workload.
 groups:
   - name: redlock
     rules:
@@ -6,25 +7,25 @@ groups:
         expr: increase(redlock_lost_total[10m]) > 0
         labels: { severity: critical }
         annotations:
-          summary: A lock of {{ $labels.instance }} was lost ({{ $labels.reason }})
+          summary: Instance {{ $labels.instance }} lost a lock ({{ $labels.reason }})
       - alert: RedlockNoQuorum
         expr: sum by (job, manager) (increase(redlock_locks_total{outcome="no_quorum"}[5m])) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.job }} finds no quorum of nodes"
+          summary: "{{ $labels.job }} cannot acquire locks because too few servers are available"
       - alert: RedlockMisconfigured
         expr: sum by (job, node) (increase(redlock_node_requests_total{outcome="rejected"}[10m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: Node {{ $labels.node }} rejects requests of {{ $labels.job }}
+          summary: Server {{ $labels.node }} is rejecting requests from {{ $labels.job }}
       - alert: RedlockNodeDown
         expr: >
           avg by (job, node) (avg_over_time(redlock_node_healthy[5m])) < 0.5
           and sum by (job, node) (increase(redlock_node_requests_total[5m])) > 0
         labels: { severity: warning }
         annotations:
-          summary: Node {{ $labels.node }} does not serve {{ $labels.job }}
+          summary: Requests from {{ $labels.job }} to server {{ $labels.node }} are failing
       - alert: RedlockHeldTooLong
         expr: time() - (redlock_oldest_lock_timestamp_seconds > 0) > 3600
         labels: { severity: warning }
@@ -34,7 +35,7 @@ groups:
         expr: min_over_time(redlock_pending_releases[10m]) > 100
         labels: { severity: warning }
         annotations:
-          summary: Node {{ $labels.node }} does not confirm releases of {{ $labels.instance }}
+          summary: Server {{ $labels.node }} is not confirming lock releases from {{ $labels.instance }}
       - alert: RedlockContention
         expr: >
           sum by (job, manager) (increase(redlock_locks_total{outcome="contended"}[15m]))
@@ -42,4 +43,4 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the calls of {{ $labels.job }} give up waiting for a lock"
+          summary: "{{ $value | humanizePercentage }} of calls from {{ $labels.job }} give up waiting for a lock"

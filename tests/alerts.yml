@@ -19,7 +19,7 @@ tests:
         alertname: RedlockLocksLost
         exp_alerts:
           - exp_labels: { severity: critical, job: app, instance: a, manager: reports, reason: gone }
-            exp_annotations: { summary: A lock of a was lost (gone) }
+            exp_annotations: { summary: Instance a lost a lock (gone) }
       - { eval_time: 17m, alertname: RedlockLocksLost, exp_alerts: [] }
 
   - name: calls find no quorum, not only once
@@ -37,7 +37,7 @@ tests:
         alertname: RedlockNoQuorum
         exp_alerts:
           - exp_labels: { severity: critical, job: app }
-            exp_annotations: { summary: app finds no quorum of nodes }
+            exp_annotations: { summary: app cannot acquire locks because too few servers are available }
       - { eval_time: 17m, alertname: RedlockNoQuorum, exp_alerts: [] }
 
   - name: one node of three rejects one request
@@ -53,7 +53,7 @@ tests:
         alertname: RedlockMisconfigured
         exp_alerts:
           - exp_labels: { severity: warning, job: app, node: n0 }
-            exp_annotations: { summary: Node n0 rejects requests of app }
+            exp_annotations: { summary: Server n0 is rejecting requests from app }
       - { eval_time: 17m, alertname: RedlockMisconfigured, exp_alerts: [] }
 
   - name: a node is down for two processes of three, and comes back
@@ -86,7 +86,7 @@ tests:
         alertname: RedlockNodeDown
         exp_alerts: &n0
           - exp_labels: { severity: warning, job: app, node: n0 }
-            exp_annotations: { summary: Node n0 does not serve app }
+            exp_annotations: { summary: Requests from app to server n0 are failing }
       - { eval_time: 30m, alertname: RedlockNodeDown, exp_alerts: *n0 }
       - { eval_time: 36m, alertname: RedlockNodeDown, exp_alerts: [] }
 
@@ -122,7 +122,7 @@ tests:
         alertname: RedlockPendingReleases
         exp_alerts:
           - exp_labels: { severity: warning, job: app, instance: a, node: n0 }
-            exp_annotations: { summary: Node n0 does not confirm releases of a }
+            exp_annotations: { summary: Server n0 is not confirming lock releases from a }
       - { eval_time: 28m, alertname: RedlockPendingReleases, exp_alerts: [] }
 
   - name: half of the calls give up
@@ -146,4 +146,4 @@ tests:
         alertname: RedlockContention
         exp_alerts:
           - exp_labels: { severity: warning, job: app, manager: reports }
-            exp_annotations: { summary: 50% of the calls of app give up waiting for a lock }
+            exp_annotations: { summary: 50% of calls from app give up waiting for a lock }

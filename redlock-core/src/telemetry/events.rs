@@ -138,11 +138,11 @@ pub(super) fn lost(manager: Option<&str>, resources: &Resources, token: &Token, 
 }
 
 pub(super) fn dropped(token: &Token) {
-    debug!(target: "redlock", holder = token.prefix(), "lock dropped: it is released in the background");
+    debug!(target: "redlock", holder = token.prefix(), "lock dropped: releasing it in the background");
 }
 
 pub(super) fn kept(token: &Token) {
-    debug!(target: "redlock", holder = token.prefix(), "lock dropped: it is left to its TTL");
+    debug!(target: "redlock", holder = token.prefix(), "lock dropped: min_hold keeps it until it expires");
 }
 
 /// The nodes of a lock manager, and what was last reported of each.
@@ -289,7 +289,7 @@ impl Nodes {
     pub(super) fn pending_releases(&self, node: usize, before: usize, pending: usize) {
         let node = &*self.nodes[node].label;
         if pending > before {
-            debug!(target: "redlock", node, pending, "release pending: it is asked for again");
+            debug!(target: "redlock", node, pending, "release pending: retrying in the background");
         } else if pending < before {
             debug!(target: "redlock", node, pending, "release no longer pending");
         }

@@ -203,20 +203,20 @@ impl Drop for PendingReleases {
 }
 
 fn describe() {
-    describe_counter!(LOCKS, "Calls of lock, try_lock and using, by outcome");
-    describe_histogram!(LOCK_DURATION, Unit::Seconds, "How long these calls took, waiting included");
-    describe_counter!(ROUNDS, "Rounds that asked all nodes for a lock, by outcome");
-    describe_counter!(FENCE_RAISES, "Second trips of rounds, to agree on a fencing token, by outcome");
-    describe_counter!(EXTENSIONS, "Extensions of locks that are held, by outcome");
-    describe_counter!(UNLOCKS, "Locks that were released, by outcome");
-    describe_counter!(LOST, "Locks that ended before they were released, by reason");
+    describe_counter!(LOCKS, "Calls to lock, try_lock and using, by outcome");
+    describe_histogram!(LOCK_DURATION, Unit::Seconds, "Time spent acquiring a lock, including waiting");
+    describe_counter!(ROUNDS, "Attempts to acquire a lock, by outcome");
+    describe_counter!(FENCE_RAISES, "Extra round trips to agree on a fencing token, by outcome");
+    describe_counter!(EXTENSIONS, "Attempts to extend a lock, by outcome");
+    describe_counter!(UNLOCKS, "Locks that were unlocked or dropped, by outcome");
+    describe_counter!(LOST, "Locks that were lost before they were released, by reason");
     describe_histogram!(HOLD_DURATION, Unit::Seconds, "How long locks were held");
-    describe_gauge!(LOCKS_HELD, "Locks that are held now");
-    describe_gauge!(OLDEST_LOCK, Unit::Seconds, "Since when the oldest of them is held, 0 for none");
-    describe_counter!(REQUESTS, "Requests to a node, by verb and outcome");
-    describe_histogram!(REQUEST_DURATION, Unit::Seconds, "How long a node took for its answer");
-    describe_gauge!(NODE_HEALTHY, "1 if a node answers, 0 after a request that it did not serve");
-    describe_gauge!(PENDING_RELEASES, "Releases that a node has not confirmed, and is asked for again");
+    describe_gauge!(LOCKS_HELD, "Number of locks currently held");
+    describe_gauge!(OLDEST_LOCK, Unit::Seconds, "Unix time when the oldest held lock was acquired, or 0");
+    describe_counter!(REQUESTS, "Requests to a server, by verb and outcome");
+    describe_histogram!(REQUEST_DURATION, Unit::Seconds, "Server response time, including timeouts");
+    describe_gauge!(NODE_HEALTHY, "0 if the latest request to a server failed, otherwise 1");
+    describe_gauge!(PENDING_RELEASES, "Releases that a server has not confirmed and that are being retried");
 }
 
 /// In the order of their numbers.

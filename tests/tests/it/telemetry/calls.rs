@@ -206,7 +206,7 @@ fn an_extension_reports_whether_it_was_confirmed() {
     assert_eq!(lost.len(), 1, "once, although it is dropped later");
     assert_eq!((lost[0].level, lost[0].get("reason")), (Level::WARN, "gone"));
     assert_eq!((lost[0].get("holder"), lost[0].within.unwrap().0), (holders[0], "extend"));
-    assert_eq!(capture.named("lock dropped: it is released in the background").len(), 1);
+    assert_eq!(capture.named("lock dropped: releasing it in the background").len(), 1);
 }
 
 #[test]
@@ -245,8 +245,8 @@ fn a_lock_that_is_kept_is_reported_as_such_and_not_as_lost() {
     assert_eq!(capture.last_span().get("outcome"), "granted");
     let unlocks: Vec<_> = capture.spans().into_iter().filter(|span| span.text == "unlock").collect();
     assert_eq!(unlocks.iter().map(|span| span.get("outcome")).collect::<Vec<_>>(), ["kept"]);
-    assert_eq!(capture.named("lock dropped: it is left to its TTL").len(), 1);
-    assert_eq!(capture.named("lock dropped: it is released in the background").len(), 0);
+    assert_eq!(capture.named("lock dropped: min_hold keeps it until it expires").len(), 1);
+    assert_eq!(capture.named("lock dropped: releasing it in the background").len(), 0);
     assert_eq!(capture.loud(), [""; 0]);
 }
 
