@@ -93,6 +93,7 @@ mod sim {
     mod extending;
     mod fenced_holds;
     pub(crate) mod fencing;
+    mod fifo_recipe;
     mod handover;
     mod keep_alive;
     mod key_prefix;
