@@ -47,7 +47,7 @@ pub(crate) enum NotRun {
     Usage(Failure),
 }
 
-/// Runs commands under a distributed lock over independent Redis servers (the Redlock algorithm).
+/// Runs commands under a distributed lock on independent Redis or Valkey servers (the Redlock algorithm).
 #[derive(Debug, Parser)]
 #[command(name = "redlock", version, max_term_width = 100, arg_required_else_help = false)]
 #[command(after_help = help::SHORT, after_long_help = help::long(&help::RUN))]
@@ -73,9 +73,10 @@ pub(crate) enum Action {
     Watchdog(Watchdog),
 }
 
-/// Runs a command under a lock, which is extended until the command ends.
+/// Acquires a lock, runs a command, and releases the lock when the command ends.
 ///
-/// When the lock is lost, the command is stopped. Standard input, output and error belong to the command.
+/// redlock extends the lock while the command runs, and stops the command if the lock is lost. The command
+/// keeps its standard input, output and error.
 #[derive(Debug, Args)]
 #[command(after_help = help::SHORT, after_long_help = help::long(&help::RUN))]
 pub(crate) struct Run {
@@ -83,99 +84,113 @@ pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) nodes: Nodes,
 
-    /// What to lock: each name is a key on every node. Several names are locked together or not at all,
-    /// unless there is --any.
+    /// The names to lock. Each name is a key on every server. Several names are locked together or not at
+    /// all, unless you pass --any.
     #[arg(required = true, value_name = "RESOURCE")]
     pub(crate) resources: Vec<String>,
 
-    /// Lock one of the names, whichever is free. The command finds it in REDLOCK_RESOURCES.
+    /// Lock any one of the names that is free. REDLOCK_RESOURCES tells the command which name was locked.
     #[arg(long)]
     pub(crate) any: bool,
 
-    /// Let up to this many commands run at a time, on all machines. Each holds one of the locks
-    /// NAME:permit:1, NAME:permit:2 and so on, which it finds in REDLOCK_RESOURCES.
+    /// Let up to NUMBER commands run at once across all machines (a semaphore).
+    ///
+    /// Each command holds one of the locks RESOURCE:permit:1, RESOURCE:permit:2 and so on. REDLOCK_RESOURCES
+    /// tells the command which permit it holds.
     #[arg(long, value_name = "NUMBER", conflicts_with = "any", value_parser = clap::value_parser!(u32).range(1..=MOST_PERMITS))]
     pub(crate) permits: Option<u32>,
 
-    /// Share the lock with all others who have this option: they read what it guards. Whoever has not waits
-    /// for all of them, and keeps them out meanwhile.
+    /// Acquire the lock as a reader (a read-write lock).
+    ///
+    /// Any number of runs with --shared can hold the lock at once. A run without --shared waits for all
+    /// readers to finish, and then excludes them.
     #[arg(long, conflicts_with_all = ["any", "permits", "fenced"])]
     pub(crate) shared: bool,
 
-    /// The command and its arguments.
+    /// The command to run, and its arguments.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
 
-    /// How long the lock lives without an extension, and so how long it blocks others after this machine
-    /// dies [default: 30s, or --at-least if that is shorter].
+    /// The lock's time to live [default: 30s, or --at-least if that is shorter].
+    ///
+    /// redlock keeps extending the lock, so the TTL does not limit how long the command may run. It limits
+    /// how long the lock blocks other clients if this machine crashes.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) ttl: Option<Duration>,
 
-    /// The longest TTL of any lock on these nodes. With it, a node has no vote until its server has been
-    /// running for this time, as it may have forgotten locks when it restarted [default: nodes always vote].
+    /// Turn on the restart guard. TIME is the longest TTL that any client uses on these servers [default: no
+    /// guard].
+    ///
+    /// A server that restarts may have forgotten locks. With the guard, a server cannot vote on new locks
+    /// until it has been running for TIME.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) max_ttl: Option<Duration>,
 
-    /// Give the lock a fencing token: a number that is higher than that of every lock before on the same
-    /// names. The command finds it in REDLOCK_FENCE, and sends it with what it writes, so that the storage
-    /// can refuse a command that has lost its lock.
+    /// Pass a fencing token to the command in REDLOCK_FENCE.
+    ///
+    /// The token is a number that increases with each holder of the lock. The command should send it with
+    /// every write, so that the data store can reject late writes from a previous holder.
     #[arg(long)]
     pub(crate) fenced: bool,
 
-    /// Store this text beside the lock, after the host name and the process ID: `redlock status` shows it,
-    /// and so does the message of others who are refused. Whoever may read the keys can read it [default:
-    /// when `redlock run` was started].
+    /// Store TEXT next to the lock, to tell others who holds it [default: the start time].
+    ///
+    /// The note also contains the host name and the process ID. `redlock status` shows it, and so does a run
+    /// that finds the lock held. Any Redis user who can read the keys can read the note.
     #[arg(long, value_name = "TEXT")]
     pub(crate) note: Option<String>,
 
-    /// Store nothing beside the lock.
+    /// Do not store a note next to the lock.
     #[arg(long, conflicts_with = "note")]
     pub(crate) no_note: bool,
 
-    /// Give up when the lock is not acquired within this time; 0 tries once [default: wait forever].
+    /// Give up if the lock is not acquired within TIME. 0 is the same as --no-wait [default: wait forever].
     #[arg(short, long, value_name = "TIME", value_parser = duration)]
     pub(crate) wait: Option<Duration>,
 
-    /// Do not wait for a held lock, like `--wait 0`. If too few nodes answer, retry for up to 5s.
+    /// Give up at once if the lock is held. If too few servers reply, retry for up to 5s.
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
-    /// The pause between two attempts, plus or minus up to a half of it at random [default: 200ms, or up to
-    /// 3s while the servers report when the lock is free].
+    /// The delay between attempts, with a random jitter of up to 50% [default: 200ms, growing to 3.2s while
+    /// the servers send release notifications].
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) retry_delay: Option<Duration>,
 
-    /// The exit code when another owner holds the lock.
+    /// The exit code to use if another client holds the lock.
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = crate::exit::TAKEN)]
     pub(crate) conflict_exit_code: u8,
 
-    /// The time between SIGTERM and SIGKILL when the command is stopped. When the lock is lost, it is a third
-    /// of the TTL at most [default: a third of the TTL].
+    /// How long to wait between SIGTERM and SIGKILL when stopping the command [default: a third of the TTL].
+    ///
+    /// If the lock is lost or the command has crashed, redlock waits for at most a third of the TTL.
     #[arg(short, long, value_name = "TIME", value_parser = duration)]
     pub(crate) kill_after: Option<Duration>,
 
-    /// Keep others out for this time from when the lock was acquired, also when the command has ended sooner
-    /// and `redlock run` is gone. So one machine of many runs a short job, though their clocks differ. Choose
-    /// a time shorter than the job's period. A longer TTL keeps them out for longer [default: until the
-    /// command ends].
+    /// Hold the lock for at least TIME after acquiring it, even if the command ends sooner.
+    ///
+    /// Use this to run a scheduled job on only one machine, although the machines start it at slightly
+    /// different times. redlock still exits when the command ends, and the lock expires later. Choose a time
+    /// that is shorter than the interval between runs.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) at_least: Option<Duration>,
 
-    /// Stop the command after this time. With a longer --at-least, the lock stays.
+    /// Stop the command after TIME, and exit with 124. A longer --at-least still keeps the lock held.
     #[arg(long, value_name = "TIME", value_parser = duration)]
     pub(crate) at_most: Option<Duration>,
 
-    /// Leave the command in this process group, so that it can use the terminal. Then only the command itself
-    /// is stopped, not the processes that it started.
+    /// Let the command use the terminal.
+    ///
+    /// The command stays in the caller's process group. redlock can then stop only the command itself, and
+    /// not the processes that the command started.
     #[arg(long)]
     pub(crate) foreground: bool,
 
-    /// Print what each node answers whenever that changes, and what happens to the lock.
+    /// Print what happens to the lock, and each server's reply whenever it changes.
     #[arg(short, long)]
     pub(crate) verbose: bool,
 
-    /// Do not report that another owner holds the lock (the exit code does), or that a minority of the nodes
-    /// does not work.
+    /// Do not report that another client holds the lock, or that a minority of the servers is failing.
     #[arg(short, long)]
     pub(crate) quiet: bool,
 }
@@ -214,11 +229,11 @@ impl Run {
     }
 }
 
-/// Shows how the nodes are, and which of them hold a key, for whom and for how long.
+/// Shows the health of the servers, and who holds the given locks.
 ///
-/// One line for each node says what its server is, whether it votes, and how far its clock is from the
-/// local one. Warnings say what endangers locks there. The answer may be out of date when it is printed.
-/// To do something only while nobody else does it, use `run`.
+/// Each server gets one line with its version and role, whether it can vote on new locks, and its clock skew.
+/// Warnings point out anything that puts locks at risk. The output may already be out of date when it is
+/// printed, so use `redlock run` if you need mutual exclusion.
 #[derive(Debug, Args)]
 #[command(after_help = help::long(&help::STATUS))]
 pub(crate) struct Status {
@@ -226,30 +241,31 @@ pub(crate) struct Status {
     #[command(flatten)]
     pub(crate) nodes: Nodes,
 
-    /// The names to look up; none shows the nodes alone. If the Redis user may only write certain keys, pass
-    /// a name that it may lock, so that `status` can check whether the servers accept writes.
+    /// The lock names to look up. Without a name, only the servers are shown.
+    ///
+    /// If the Redis user may only write certain keys, pass a name that it may lock, so that `status` can
+    /// check whether the servers accept writes.
     #[arg(value_name = "RESOURCE")]
     pub(crate) resources: Vec<String>,
 
-    /// Show who has the permits of each RESOURCE, of which there are so many: see `run --permits`. It is free
-    /// as long as one of them is.
+    /// Treat each RESOURCE as a semaphore with NUMBER permits (see `run --permits`), and show who holds them.
+    /// The resource counts as free if any permit is free.
     #[arg(long, value_name = "NUMBER", requires = "resources", value_parser = clap::value_parser!(u32).range(1..=MOST_PERMITS))]
     pub(crate) permits: Option<u32>,
 
-    /// The longest TTL of any lock, if the lock managers have one: a node has no vote until its server has
-    /// been running for this time.
+    /// The --max-ttl that your clients use, if any. A server cannot vote until it has been running for TIME.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) max_ttl: Option<Duration>,
 
-    /// Exit with 2 when a node has a warning or does not vote.
+    /// Exit with 2 if any server has a warning or cannot vote.
     #[arg(long)]
     pub(crate) strict: bool,
 
-    /// Print one JSON object.
+    /// Print the report as one JSON object.
     #[arg(long)]
     pub(crate) json: bool,
 
-    /// The time that each node has for its answer.
+    /// How long to wait for each reply from a server.
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = timeout)]
     pub(crate) timeout: Duration,
 }
@@ -257,42 +273,43 @@ pub(crate) struct Status {
 /// The nodes that are given, not those of the environment.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Nodes {
-    /// A node, as redis://host:port or host:port. For several nodes, separate them with commas or repeat the
-    /// option. To keep passwords out of the process list, list the nodes in the environment variable
-    /// REDLOCK_NODES instead, separated by commas or spaces.
+    /// A server, as host:port or redis://host:port [default: the list in REDLOCK_NODES].
+    ///
+    /// For several servers, separate them with commas or repeat the option. To keep passwords out of the
+    /// process list, put the servers in the environment variable REDLOCK_NODES instead, separated by commas
+    /// or spaces.
     #[arg(long = "node", value_name = "URL")]
     pub(crate) urls: Vec<String>,
 
-    /// For nodes with rediss://: a file with the certificates of the authorities that sign theirs, in PEM
-    /// [default: those that the system trusts].
+    /// A PEM file with the CA certificates that verify rediss:// servers [default: the system's CAs].
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE")]
     pub(crate) cacert: Option<PathBuf>,
 
-    /// For nodes that want a certificate of their clients: a file with it, in PEM.
+    /// A PEM file with the client certificate, for servers that require one.
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "key")]
     pub(crate) cert: Option<PathBuf>,
 
-    /// A file with the private key of --cert, in PEM.
+    /// A PEM file with the private key for --cert.
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "cert")]
     pub(crate) key: Option<PathBuf>,
 }
 
-/// Prints a script that completes command lines of `redlock` in a shell.
+/// Prints a shell completion script for `redlock`.
 #[derive(Debug, Args)]
 #[command(after_help = help::long(&help::COMPLETIONS))]
 pub(crate) struct Completions {
-    /// The shell that runs the script.
+    /// The shell to generate the script for.
     #[arg(value_name = "SHELL")]
     pub(crate) shell: Shell,
 }
 
-/// Prints a page of the manual, in roff.
+/// Prints a man page in roff format.
 #[derive(Debug, Args)]
 pub(crate) struct Man {
-    /// The subcommand that the page is about [default: none, but `redlock` itself].
+    /// The subcommand whose page to print [default: the page for `redlock` itself].
     #[arg(value_name = "SUBCOMMAND", value_parser = ["run", "status", "completions"])]
     pub(crate) subcommand: Option<String>,
 }
@@ -338,26 +355,26 @@ pub(crate) fn locks(resources: &[String], permits: Option<u32>) -> Vec<String> {
 /// `500ms`, `1h 30m`, or a number of seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
     if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
-        return Err("minutes or months? Write 5m or 5months");
+        return Err("the unit M is ambiguous; write m for minutes, or months");
     }
     let duration = match text.parse::<f64>() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_) => humantime::parse_duration(text).ok(),
     };
-    duration.ok_or("not a duration like 10s or 2m")
+    duration.ok_or("expected a duration such as 10s or 2m")
 }
 
 fn ttl(text: &str) -> Result<Duration, &'static str> {
     match duration(text)? {
-        ttl if ttl < MIN_TTL => Err("too short: at least 3ms"),
-        ttl if ttl > MAX_TTL => Err("too long: at most 100 years"),
+        ttl if ttl < MIN_TTL => Err("the duration must be at least 3ms"),
+        ttl if ttl > MAX_TTL => Err("the duration must be at most 100 years"),
         ttl => Ok(ttl),
     }
 }
 
 fn timeout(text: &str) -> Result<Duration, &'static str> {
     match duration(text)? {
-        Duration::ZERO => Err("too short: no node replies in no time"),
+        Duration::ZERO => Err("the timeout must be greater than zero"),
         timeout => Ok(timeout),
     }
 }

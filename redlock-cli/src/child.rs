@@ -72,7 +72,7 @@ impl Running {
         // Where the watchdog cannot start, it says so, and not that its gate has closed.
         let child = tokio::process::Command::from(process).kill_on_drop(true).spawn().map_err(cannot)?;
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        let pid = pid.ok_or_else(|| Failure::new(OS_ERROR, "the command has no process id"))?;
+        let pid = pid.ok_or_else(|| Failure::new(OS_ERROR, "cannot determine the command's process ID"))?;
         let command = if foreground { Target::Process(pid) } else { Target::Group(pid) };
         let start = stat(pid.as_raw_pid()).map_or(0, |process| process.id.start);
         let tree = ProcessTree::new(Job { command, start, holder }, stat(getpid().as_raw_pid()));
@@ -201,7 +201,7 @@ pub(crate) fn start(command: &[OsString]) -> Failure {
             failure
         }
         Err(error) => {
-            Failure::new(OS_ERROR, format!("the command does not run without `redlock run`: {error}"))
+            Failure::new(OS_ERROR, format!("the command was not started, because `redlock run` is gone: {error}"))
         }
     }
 }
@@ -220,7 +220,7 @@ fn receive_input() -> rustix::io::Result<OwnedFd> {
 
 fn execute(command: &[OsString]) -> Failure {
     let Some((program, arguments)) = command.split_first() else {
-        return Failure::new(exit::USAGE, "no command");
+        return Failure::new(exit::USAGE, "no command was given");
     };
     let mut error = Command::new(program).args(arguments).exec();
     if let Some(script) = script(&error, program) {
@@ -237,7 +237,7 @@ fn cannot_run(command: &[OsString], error: &io::Error) -> Failure {
     };
     let program = command.first().map(OsString::as_os_str).unwrap_or_default();
     let hint =
-        if code == NOT_FOUND && is_shell_line(program) { " (a shell runs a line: sh -c LINE)" } else { "" };
+        if code == NOT_FOUND && is_shell_line(program) { "; to run a shell command line, use: -- sh -c 'LINE'" } else { "" };
     Failure::new(code, format!("cannot run {}: {error}{hint}", program.display()))
 }
 

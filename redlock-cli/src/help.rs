@@ -9,7 +9,7 @@ pub(crate) fn long(sections: &[Section]) -> String {
 }
 
 pub(crate) const SHORT: &str = "\
-`redlock run --help` has examples, the exit codes, and what happens when something fails.";
+See `redlock run --help` for examples, exit codes, and what happens after a failure.";
 
 pub(crate) const RUN: [Section; 5] = [
     ("EXAMPLES", EXAMPLES),
@@ -37,56 +37,61 @@ Examples:
   redlock status nightly-report";
 
 const EXIT_CODES: &str = "\
-Exit codes of `run`: the command's own, 128+N if signal N ended the command, and
-  64   invalid arguments
-  69   no quorum: too few nodes answered
+`redlock run` exits with the command's exit code, or with 128+N if signal N killed the command.
+It also has these codes of its own:
+  64   the arguments are invalid
+  69   too few servers replied or can vote, so there is no quorum
   71   the system could not start a process
-  75   contended: another owner holds the lock (--conflict-exit-code sets another code)
-  78   rejected by so many nodes that no quorum is left: password, permissions, type of a key
-  79   lost: the lock was lost before the command ended, so the command was stopped; or
-       the lock was found to be gone afterwards, whatever the command's own exit code was
-  124  the command was stopped after --at-most
-  126  the command cannot be executed
+  75   another client holds the lock (--conflict-exit-code changes this code)
+  78   so many servers rejected the request that no quorum is possible; check the password,
+       the Redis user's permissions and the type of the key
+  79   the lock was lost before the command ended, whatever the command's own exit code was
+  124  the command was stopped because it reached the --at-most time limit
+  126  the command could not be executed
   127  the command was not found
   149  the command was stopped because it tried to read from the terminal (see --foreground)
   150  the command was stopped because it tried to write to or configure the terminal
-A signal that arrives while `run` waits for the lock ends the wait with 128+N and leaves no key behind.
-When a signal to `run` ends the wait or the command, `run` dies of it, too, so that a loop of a shell ends.";
+If a signal to redlock ends the command or the wait for the lock, redlock cleans up and then dies of the \
+same signal. A shell reports that as 128+N, and Ctrl-C therefore also ends a shell loop.";
 
 const DURATIONS: &str = "\
-A TIME is a number of seconds, or has units, such as 500ms or \"1h 30m\".";
+A TIME is a number of seconds, or a duration with units, such as 500ms or \"1h 30m\".";
 
-/// One line: it is wrapped for the terminal.
+/// Each paragraph is one line, which is wrapped for the terminal.
 const STOPPING: &str = "\
-The command is stopped when the nodes say that the lock is gone. It is also stopped when no quorum extends \
-the lock and only --kill-after is left of its validity. First it gets SIGTERM, then, after --kill-after and \
-before the validity ends, SIGKILL. This also holds when redlock itself is killed or stopped, and for the \
-processes that remain when the command crashes. On Linux, the command's descendants are stopped with it, \
-even in other process groups and sessions, but daemons are not. On other systems, only the command's process \
-group is stopped. Signals such as SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2 and SIGWINCH are \
-forwarded to the command's process group. If the command exits after one of the first four, its remaining \
-processes get SIGTERM, and the lock is held until they have exited. On Linux, a signal that was ignored when \
-redlock started, as under nohup, stays ignored. A process that SIGKILL does not end, such as one of another \
-user, keeps the lock held.";
+redlock stops the command if the servers report that the lock is gone. It also stops the command if it \
+cannot extend the lock on a quorum and only --kill-after remains until the lock expires. The command gets \
+SIGTERM first, and SIGKILL after --kill-after but before the lock expires. The command is also stopped if \
+redlock itself is killed or suspended. If the command crashes, its remaining processes are stopped in the \
+same way.
+
+On Linux, the command's descendants are stopped with it, even in other process groups and sessions, but \
+daemons are not. On other systems, only the command's process group is stopped. If a process survives \
+SIGKILL, for example because it belongs to another user, redlock holds the lock until that process exits.
+
+Signals such as SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to the \
+command's process group. If the command exits after one of the first four, its remaining processes get \
+SIGTERM, and the lock is held until they have exited. On Linux, a signal that was ignored when redlock \
+started, as under nohup, stays ignored.";
 
 const ENVIRONMENT: &str = "\
-The command finds in its environment:
-  REDLOCK_RESOURCES  the names, one per line; with --any or --permits, the one that it holds
+redlock sets these environment variables for the command:
+  REDLOCK_RESOURCES  the locked names, one per line; with --any or --permits, the acquired name
   REDLOCK_TTL_MS     the TTL in milliseconds
   REDLOCK_HOLDER     the first digits of the lock's token, as `redlock status` shows them
-  REDLOCK_HOLDERS    the same for each `redlock run` around the command
+  REDLOCK_HOLDERS    the REDLOCK_HOLDER of every enclosing `redlock run`, ending with this run
   REDLOCK_FENCE      with --fenced, the lock's fencing token: a decimal number below 2^53";
 
 const STATUS_CODES: &str = "\
-Exit codes, the highest of all resources and of the nodes:
-  0   a majority of the nodes votes, and has each resource free
-  1   undecided: no majority of the nodes says the same
-  2   with --strict: a node has a warning, or does not vote
-  64  invalid arguments
-  69  no quorum: too few nodes answered, or vote
-  74  the answer could not be written to standard output
-  75  held by one owner on a majority of the nodes
-  78  rejected by so many nodes that no quorum is left";
+Exit codes (if several apply, the highest is used):
+  0   a majority of the servers can vote, and every resource is free
+  1   undecided: no majority of the servers agrees on the state of a resource
+  2   with --strict: a server has a warning or cannot vote
+  64  the arguments are invalid
+  69  no quorum: too few servers replied or can vote
+  74  the report could not be written to standard output
+  75  held: one client holds a resource on a majority of the servers
+  78  rejected: so many servers rejected the request that no quorum is possible";
 
 const COMPLETION_FILES: &str = "\
 Examples:

@@ -72,7 +72,7 @@ fn perform(action: &Action) -> u8 {
             output::print(&script).map(|()| SUCCESS)
         }
         Action::Man(man) => generate::page(&arguments::definitions(), man.subcommand.as_deref())
-            .map_err(|error| Failure::new(OS_ERROR, format!("cannot write the page: {error}")))
+            .map_err(|error| Failure::new(OS_ERROR, format!("cannot generate the man page: {error}")))
             .and_then(|page| output::print(&page).map(|()| SUCCESS)),
         Action::Raise(raise) => return signals::raise(raise.signal),
         Action::Start(start) => Err(child::start(&start.command)),
@@ -89,7 +89,7 @@ where
     F: Future<Output = Result<u8, Failure>>,
 {
     let runtime = start_threads().and_then(|()| runtime());
-    let runtime = runtime.map_err(|error| Failure::new(OS_ERROR, format!("cannot start: {error}")))?;
+    let runtime = runtime.map_err(|error| Failure::new(OS_ERROR, format!("cannot start the worker threads: {error}")))?;
     let code = runtime.block_on(routine());
     runtime.shutdown_background();
     code

@@ -145,7 +145,7 @@ impl NodeMonitor {
             drop(state);
             let faults = faults.join("; ");
             self.output
-                .print(format!("a minority of the nodes does not work ({faults}): the others hold the lock"));
+                .print(format!("a minority of the servers is failing ({faults}); the lock still has a quorum"));
         }
     }
 
@@ -174,9 +174,9 @@ impl NodeMonitor {
             self.output.verbose(|| format!("{name}: {verb}: {answer} ({})", readable(took)));
         }
         if news && working < quorum {
-            self.output.print(format!("no quorum of nodes works ({})", self.summary()));
+            self.output.print(format!("no quorum of servers is available ({})", self.summary()));
         } else if news {
-            self.output.print("a quorum of nodes works again");
+            self.output.print("a quorum of servers is available again");
         }
     }
 

@@ -91,16 +91,17 @@ impl NodeReport {
             let risks = risks.filter(|risk| max_ttl.is_none() || *risk != ServerRisk::ForgetsAtRestart);
             warnings.extend(risks.map(|risk| risk.to_string()));
             if facts.server.as_ref().is_none_or(|server| server.role.is_none()) {
-                warnings.push("it hides what it is: allow its user to call INFO".to_owned());
+                warnings.push("cannot determine the server's role; grant +info to the Redis user".to_owned());
             }
             if let Ok(TrialWrite::Rejected(error)) = &facts.writes {
                 warnings.push(format!(
-                    "cannot check whether it accepts writes ({}): pass a RESOURCE that this user may lock",
+                    "cannot check whether the server accepts writes ({}); pass a RESOURCE that the Redis \
+                     user may lock",
                     error.message()
                 ));
             }
             if facts.skew.is_some_and(Skew::is_large) {
-                warnings.push("its clock and the local one differ: set them by time daemons".to_owned());
+                warnings.push("the server's clock is more than 1s off the local clock; run NTP on both machines".to_owned());
             }
         }
         Self { facts, vote, warnings }

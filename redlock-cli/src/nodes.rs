@@ -21,7 +21,7 @@ pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<Redi
         Ok(listed) => listed,
         // The arguments take precedence, so it does not matter beside them.
         Err(env::VarError::NotUnicode(_)) if nodes.urls.is_empty() => {
-            return Err(Failure::new(USAGE, format!("{VARIABLE} is not UTF-8")));
+            return Err(Failure::new(USAGE, format!("{VARIABLE} is not valid UTF-8")));
         }
         Err(_) => String::new(),
     };
@@ -54,7 +54,7 @@ pub(crate) fn open_given(
         (urls, "--node", "separate nodes with commas, or repeat --node for each")
     };
     if urls.is_empty() {
-        return Err(Failure::new(USAGE, format!("no nodes: give --node URL for each, or set {VARIABLE}")));
+        return Err(Failure::new(USAGE, format!("no servers were given; pass --node URL, or set {VARIABLE}")));
     }
     let may_be_cut =
         listed.contains('@') || given.iter().any(|value| value.contains('@') && value.contains(','));
@@ -62,15 +62,15 @@ pub(crate) fn open_given(
     let open_next = |(position, url): (usize, &&str)| {
         // The URL itself may contain a password, or be a part of one that a separator has cut.
         let wrong =
-            |error: &str| Failure::new(USAGE, format!("{from}: number {}: {error}{hint}", position + 1));
+            |error: &str| Failure::new(USAGE, format!("{from}: entry {}: {error}{hint}", position + 1));
         if url.starts_with(['"', '\'']) {
-            return Err(Failure::new(USAGE, format!("{from}: number {}: {QUOTED}", position + 1)));
+            return Err(Failure::new(USAGE, format!("{from}: entry {}: {QUOTED}", position + 1)));
         }
         match open_one(url, &open) {
             Err(error @ OpenError::Url(InvalidUrl::Unencoded)) if url.contains('@') => {
                 Err(wrong(&error.to_string()))
             }
-            _ if !is_host(url) => Err(wrong(&format!("{NO_HOST}: {how_to_separate}"))),
+            _ if !is_host(url) => Err(wrong(&format!("{NO_HOST}; {how_to_separate}"))),
             opened => opened.map_err(|error| wrong(&error.to_string())),
         }
     };
@@ -162,9 +162,9 @@ fn is_host(url: &str) -> bool {
 const VARIABLE: &str = "REDLOCK_NODES";
 /// Some editors write this character at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: char = '\u{feff}';
-const NO_HOST: &str = "it has characters or brackets that no host has";
-const QUOTED: &str = "it begins with a quotation mark: remove the quotes \
+const NO_HOST: &str = "the address contains invalid characters or brackets";
+const QUOTED: &str = "the address begins with a quotation mark; remove the quotes \
      (`docker --env-file` keeps them as part of the value)";
 /// For a list that contains a user or a password.
 const ENCODE: &str =
-    "; in a user name or password, commas, blanks and any of /?#@:% must be percent-encoded (%2C, %20, ...)";
+    "; in a user name or password, commas, spaces and any of /?#@:% must be percent-encoded (%2C, %20, ...)";

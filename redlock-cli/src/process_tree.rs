@@ -259,7 +259,7 @@ impl Target {
 
 impl fmt::Display for Target {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if matches!(self, Self::Group(_)) { "group" } else { "process" };
+        let kind = if matches!(self, Self::Group(_)) { "process group" } else { "process" };
         write!(f, "{kind} {}", self.pid().as_raw_pid())
     }
 }

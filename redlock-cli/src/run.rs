@@ -38,7 +38,7 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
         wanted.extend([Signal::TSTP, Signal::CONT]);
     }
     let mut signals = Signals::listen(&wanted)
-        .map_err(|error| Failure::new(OS_ERROR, format!("cannot listen to signals: {error}")))?;
+        .map_err(|error| Failure::new(OS_ERROR, format!("cannot install signal handlers: {error}")))?;
     processes::adopt_orphans();
 
     let note = arguments.note();
@@ -66,7 +66,7 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
         Err(NotAcquired::Failed(error)) => Err(failure(arguments, error)),
         Err(NotAcquired::Interrupted(signal)) => {
             last_answers = FIRST_ANSWERS;
-            output.print(format!("{} came while waiting for the lock", signals::name(signal.as_raw())));
+            output.print(format!("received {} while waiting for the lock", signals::name(signal.as_raw())));
             Ok(Exit::Signal(signal))
         }
     };
@@ -85,7 +85,7 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
 
 fn check(arguments: &Run) -> Result<(), Failure> {
     if let (Some(_), [_, second, ..]) = (arguments.permits, &arguments.resources[..]) {
-        let message = format!("--permits takes one name, and {second:?} is another one");
+        let message = format!("--permits takes only one name, but {second:?} was also given");
         return Err(Failure::new(USAGE, message));
     }
     Ok(())
@@ -174,7 +174,7 @@ impl Waiting {
             if is_for_ever {
                 let held = Resources::from(&held);
                 output.print(format!(
-                    "a `redlock run` around this one holds {held}: each would wait for the other"
+                    "deadlock: an enclosing `redlock run` already holds {held}; use another lock name"
                 ));
                 return;
             }
@@ -185,7 +185,7 @@ impl Waiting {
                 states.iter().find(|key| **key != KeyState::Free)
         {
             let (held, holder) = (self.held(&states, |_, _| true), named(holder, note.as_deref()));
-            let are = if held.len() == 1 { "is held by" } else { "are held, the first by" };
+            let are = if held.len() == 1 { "is held by" } else { "are held; the first is held by" };
             output.print(format!("waiting: {} {are} {holder}", Resources::from(&held)));
         }
     }
@@ -238,7 +238,8 @@ fn failure(arguments: &Run, error: Error) -> Failure {
         {
             let (least, ttl, max) = (readable(least), humantime::format_duration(*ttl), readable(*max));
             let message = format!(
-                "--at-least is {least}, for which the lock needs a TTL of {ttl}, as clocks may drift: it may be {max} at most"
+                "--at-least {least} needs a TTL of {ttl} to allow for clock drift, but the maximum TTL is \
+                 {max}; use a shorter --at-least"
             );
             Failure::new(USAGE, message)
         }
@@ -250,7 +251,7 @@ fn failure(arguments: &Run, error: Error) -> Failure {
 fn names(lock: &Lock, output: &Output) -> Option<String> {
     let names = Some(lock.resources().as_slice().join("\n")).filter(|names| names.len() < MAX_NAMES);
     if names.is_none() {
-        output.print(format!("the names are too long for the environment: {RESOURCES} is left out"));
+        output.print(format!("{RESOURCES} is not set, because the lock names exceed 128 KiB"));
     }
     names
 }
@@ -261,7 +262,7 @@ fn report_acquired(lock: &Lock, output: &Output) {
         let fence =
             lock.fence().map_or_else(String::new, |fence| format!(", with the fencing token {fence}"));
         format!(
-            "locked {} in attempt {}, which took {}, for {}{fence} ({})",
+            "locked {} in attempt {}, which took {}; the lock is valid for {}{fence} ({})",
             lock.resources(),
             lock.attempts(),
             readable(lock.took()),

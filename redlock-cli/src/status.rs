@@ -96,7 +96,7 @@ impl Report {
                 text.push_str(&format!("  {}: {}\n", node.name(), described(&state.as_ref())));
             }
         }
-        text.push_str("(the nodes have just answered this: it may have changed since)\n");
+        text.push_str("(this is a snapshot: it may have changed since the servers replied)\n");
         text
     }
 
@@ -258,7 +258,7 @@ fn described(state: &Result<&KeyState, &BackendError>) -> String {
             format!("held by {} for another {}", named(holder, note.as_deref()), readable(*left))
         }
         Ok(KeyState::Held { holder, remaining: None, note, .. }) => {
-            format!("held by {} without an expiry: not a lock", named(holder, note.as_deref()))
+            format!("held by {} without an expiry, so it is not a lock", named(holder, note.as_deref()))
         }
         Ok(_) => "free".to_owned(),
         Err(error) => NodeOutcome::Failed((*error).clone()).to_string(),
@@ -338,10 +338,10 @@ impl Verdict {
                 format!("held by {} on {nodes} of {all} nodes", named(holder, note.as_deref()))
             }
             Self::Undecided { answered } => {
-                format!("undecided: {answered} of {all} nodes answered, and no majority says the same")
+                format!("undecided: {answered} of {all} nodes answered, but no majority agrees")
             }
             Self::NoQuorum { answered } => format!("no quorum: {answered} of {all} nodes answered"),
-            Self::Rejected => "rejected: fix the configuration".to_owned(),
+            Self::Rejected => "rejected: fix the configuration (see the errors below)".to_owned(),
         }
     }
 }

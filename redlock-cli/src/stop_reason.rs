@@ -75,23 +75,25 @@ impl StopReason {
     /// The message, with what each node answered last where that is the cause.
     pub(crate) fn message(self, resources: &str, nodes: impl FnOnce() -> String) -> String {
         match self {
-            Self::Lost => format!("the lock on {resources} is lost ({}): stopping the command", nodes()),
+            Self::Lost => format!("the lock on {resources} was lost ({}): stopping the command", nodes()),
             Self::NotExtended(left) => format!(
-                "no quorum extends the lock on {resources}, which is valid for another {} ({}): stopping the command",
+                "cannot extend the lock on {resources} on a quorum of the servers, and it expires in {} \
+                 ({}): stopping the command",
                 readable(left),
                 nodes()
             ),
             Self::EndedTooLate => {
                 format!("the lock on {resources} was lost before the command ended ({})", nodes())
             }
-            Self::Stalled => "the watchdog has stopped the command, as redlock did not run".to_owned(),
-            Self::AtMost => "--at-most has passed: stopping the command".to_owned(),
+            Self::Stalled => "the watchdog stopped the command because redlock was suspended or stalled for too long".to_owned(),
+            Self::AtMost => "the --at-most time limit was reached: stopping the command".to_owned(),
             Self::Crashed(status) => format!(
                 "the command was killed by {}: stopping its remaining processes",
                 signals::name(status.signal().unwrap_or_default())
             ),
             Self::Terminal(_) => format!(
-                "the command wants the terminal and has been stopped for a whole TTL: ending it, to free {resources}"
+                "the command has waited for the terminal for a whole TTL: stopping it to release the lock on \
+                 {resources}; use --foreground to give it the terminal"
             ),
         }
     }

@@ -66,7 +66,7 @@ impl Supervisor<'_> {
             watchdog.valid_for(lease.remaining());
             watchdog.protect(&mut running.tree);
             running.go();
-            self.output.verbose(|| "the command runs, and its watchdog watches".to_owned());
+            self.output.verbose(|| "started the command and its watchdog".to_owned());
             let ended = self.watch(&mut running, &lease, &mut watchdog, signals).await;
             watchdog.dismiss();
             self.report_left_behind(&running).await;
@@ -94,7 +94,7 @@ impl Supervisor<'_> {
             };
             return Ok(by.map_or(Exit::Code(code), Exit::Signal));
         }
-        let message = format!("the lock was gone when the command had ended (with {code})");
+        let message = format!("the command exited with code {code}, but the lock had already been lost");
         Err(Failure::new(LOST, message))
     }
 
@@ -277,7 +277,7 @@ impl Supervisor<'_> {
         noticed.stopped = running.stopped_by_terminal().map(|by| (by, since));
         if noticed.stopped.is_some() && !mem::replace(&mut noticed.terminal, true) {
             self.output.print(
-                "the command wants the terminal, and is stopped: --foreground lets it use the terminal",
+                "the command is suspended because it tried to use the terminal; run it with --foreground",
             );
         }
         self.monitor.check_minority();
@@ -288,7 +288,7 @@ impl Supervisor<'_> {
             && !mem::replace(&mut noticed.rest, true)
         {
             self.output.print(format!(
-                "the command has ended, but not all of {left}: until it ends, the lock stays"
+                "the command has ended, but {left} is still running; holding the lock until it exits"
             ));
         }
     }
@@ -300,7 +300,8 @@ impl Supervisor<'_> {
         let resources = self.arguments.resources.join(", ");
         if lease.is_valid() {
             self.output.print(format!(
-                "SIGKILL does not end {target} (is it of another user?): until it ends, the lock on {resources} stays"
+                "{target} survived SIGKILL and may belong to another user; holding the lock on {resources} \
+                 until it exits"
             ));
             // Timers stand still while the machine is suspended.
             while lease.is_valid() {
@@ -309,7 +310,7 @@ impl Supervisor<'_> {
                 }
             }
         }
-        self.output.print(format!("{target} has not ended, and goes on without the lock on {resources}"));
+        self.output.print(format!("{target} is still running without the lock on {resources}"));
         StopReason::Lost
     }
 
@@ -323,7 +324,7 @@ impl Supervisor<'_> {
         let left = running.left_behind();
         if !left.is_empty() {
             self.output.print(format!(
-                "not stopped, and without the lock on {} from now on: process {}",
+                "these processes were not stopped, and keep running without the lock on {}: {}",
                 self.arguments.resources.join(", "),
                 left.join(", ")
             ));
@@ -374,9 +375,9 @@ impl Supervisor<'_> {
             return;
         }
         let name = signals::name(signal.as_raw());
-        self.output.verbose(|| format!("passing {name} on"));
+        self.output.verbose(|| format!("forwarding {name} to the command"));
         if let Err(error) = running.signal(signal) {
-            self.output.print(format!("cannot pass {name} on to the command: {error}"));
+            self.output.print(format!("cannot forward {name} to the command: {error}"));
         }
         // A command that is stopped, by Ctrl-Z or because it wants the terminal, would not receive the signal
         // that ends it.
@@ -412,16 +413,16 @@ impl Supervisor<'_> {
         match kept.unlock().await {
             Ok(UnlockOutcome::NotHeld) => false,
             Ok(UnlockOutcome::Kept { remaining, .. }) => {
-                self.output.verbose(|| format!("the lock stays for another {}", readable(remaining)));
+                self.output.verbose(|| format!("the lock remains held for another {}", readable(remaining)));
                 true
             }
             Ok(_) => {
-                self.output.verbose(|| "released".to_owned());
+                self.output.verbose(|| "released the lock".to_owned());
                 true
             }
             Err(error) => {
                 if valid {
-                    self.output.print(format!("the lock cannot be released, and ends with its TTL: {error}"));
+                    self.output.print(format!("cannot release the lock, so it will expire by itself: {error}"));
                 }
                 true
             }

@@ -45,15 +45,15 @@ pub(crate) fn certificates(nodes: &Nodes) -> Result<Option<TlsCertificates>, Fai
 fn read(file: Option<&Path>, wanted: &str) -> Result<Option<Vec<u8>>, Failure> {
     let Some(file) = file else { return Ok(None) };
     let wrong = |what: String| Failure::new(USAGE, format!("{}: {what}", file.display()));
-    let text = fs::read(file).map_err(|error| wrong(format!("cannot read it: {error}")))?;
+    let text = fs::read(file).map_err(|error| wrong(format!("cannot read the file: {error}")))?;
     let content = String::from_utf8_lossy(&text);
     // A certificate's file may have an encrypted key as well, which nobody reads.
     if wanted == KEY && content.contains("ENCRYPTED") {
-        Err(wrong("the key is encrypted: store it without a password".to_owned()))
+        Err(wrong("the key is encrypted; use a key without a passphrase".to_owned()))
     } else if content.contains(&format!("{wanted}-----")) {
         Ok(Some(text))
     } else {
-        Err(wrong(format!("there is no {wanted} in it: it has to be in PEM")))
+        Err(wrong(format!("the file contains no {wanted} in PEM format")))
     }
 }
 

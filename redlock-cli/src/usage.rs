@@ -11,7 +11,7 @@ use clap::{
 pub(crate) fn explain(error: &clap::Error, definitions: &Command, line: &[OsString]) -> String {
     let better = match error.kind() {
         ErrorKind::MissingSubcommand => {
-            Some(format!("no subcommand: try {}", subcommands(definitions).join(", ")))
+            Some(format!("no subcommand was given; use one of: {}", subcommands(definitions).join(", ")))
         }
         ErrorKind::InvalidSubcommand => transposed(error, definitions),
         ErrorKind::UnknownArgument => {
@@ -86,9 +86,9 @@ fn without_dashes(definitions: &Command, line: &[OsString]) -> Option<String> {
         return None;
     }
     let begin = if command.is_some() {
-        "there is no `--` before the command, as in: "
+        "the `--` before the command is missing; write: "
     } else {
-        "no command: it follows a `--`, as in: "
+        "no command was given; put it after `--`, as in: "
     };
     if words.iter().any(|word| word.as_encoded_bytes().contains(&b'@')) {
         return Some(format!("{begin}redlock run [OPTIONS] RESOURCE... -- COMMAND"));

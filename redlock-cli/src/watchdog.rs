@@ -55,7 +55,7 @@ impl Watchdog {
             }
             watchdog.end(Duration::ZERO);
         }
-        Err(io::Error::new(io::ErrorKind::TimedOut, "it does not start in time"))
+        Err(io::Error::new(io::ErrorKind::TimedOut, "the process did not become ready in time"))
     }
 
     fn spawn(grace: Duration) -> io::Result<Self> {
@@ -233,7 +233,7 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
     why.inspect(|why| output.print(format!("{why}: stopping the command")));
     runtime.block_on(tree.stop(deadline, || ()));
     if let Some(left) = why.and(tree.remaining()) {
-        output.print(format!("SIGKILL does not end {left}: it goes on without the lock"));
+        output.print(format!("{left} survived SIGKILL, and is still running without the lock"));
     }
     why.map_or(SUCCESS, |_| LOST)
 }
@@ -283,7 +283,7 @@ const MAX_STARTS: u32 = 5;
 /// How long a watchdog may take to end.
 const PATIENCE: Duration = Duration::from_secs(1);
 const GONE: &str = "redlock was killed";
-const SILENT: &str = "redlock no longer responds";
+const SILENT: &str = "redlock is not responding";
 
 #[cfg(test)]
 mod tests {

@@ -84,7 +84,7 @@ fn a_list_of_nodes_that_is_not_utf_8_is_reported() {
     command.args(["status", "x"]).env("REDLOCK_NODES", OsStr::from_bytes(b"redis://\xff:1"));
     let output = command.output().expect("the command can be run");
     assert_eq!(output.status.code(), Some(64));
-    assert_eq!(String::from_utf8_lossy(&output.stderr), "redlock: REDLOCK_NODES is not UTF-8\n");
+    assert_eq!(String::from_utf8_lossy(&output.stderr), "redlock: REDLOCK_NODES is not valid UTF-8\n");
 }
 
 /// Any character in a password, and both ways to list the nodes.
@@ -121,7 +121,7 @@ fn the_error_for_a_separator_in_a_password_asks_for_encoding() {
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(64), "{list}: {said}");
         assert!(
-            said.contains("REDLOCK_NODES: number ") && said.contains("percent-encoded"),
+            said.contains("REDLOCK_NODES: entry ") && said.contains("percent-encoded"),
             "{list}: {said}"
         );
     }
@@ -144,7 +144,7 @@ fn a_node_with_characters_that_no_host_has_is_an_error_that_says_how_to_separate
         let output = output.expect("the command can be run");
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(64), "{list}: {said}");
-        assert!(said.contains("that no host has: separate nodes with commas or spaces"), "{list}: {said}");
+        assert!(said.contains("or brackets; separate nodes with commas or spaces"), "{list}: {said}");
         assert!(!said.contains("example") && !said.contains("hidden"), "{list}: {said}");
     }
     for node in ["a.example b.example", "a.example:1;b.example:1", "redis://a -a hidden"] {
@@ -170,7 +170,7 @@ fn node_option_takes_a_comma_separated_list() {
         assert_eq!(count_nodes(&output), nodes, "{value}: {output:?}");
     }
     // An unset shell variable must not shorten the list silently.
-    assert!(said(&["status", "--node", "127.0.0.1:1,,127.0.0.1:3"]).contains("number 2: "));
+    assert!(said(&["status", "--node", "127.0.0.1:1,,127.0.0.1:3"]).contains("entry 2: "));
 }
 
 #[test]
@@ -225,7 +225,7 @@ fn a_part_of_a_url_that_would_be_ignored_is_an_error_that_names_it() {
         let output = redlock(&["run", "--no-wait", "--node", &format!("a.example{rest}"), "x", "--", "true"]);
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(64), "{rest}: {said}");
-        assert!(said.starts_with("redlock: --node: number 1: ") && said.contains(part), "{rest}: {said}");
+        assert!(said.starts_with("redlock: --node: entry 1: ") && said.contains(part), "{rest}: {said}");
         assert!(!said.contains("hidden"), "{said}");
     }
 }
@@ -291,7 +291,7 @@ fn a_command_without_dashes_is_an_error_that_shows_the_corrected_line() {
         let first = said.lines().next().unwrap_or_default();
         assert_eq!(
             first,
-            format!("redlock: there is no `--` before the command, as in: {corrected}"),
+            format!("redlock: the `--` before the command is missing; write: {corrected}"),
             "{said}"
         );
         assert!(!said.contains("hidden"), "{said}");
@@ -299,7 +299,7 @@ fn a_command_without_dashes_is_an_error_that_shows_the_corrected_line() {
     let said = said(&["run", "--ttl", "10s", "job"]);
     assert!(
         said.starts_with(
-            "redlock: no command: it follows a `--`, as in: redlock run --ttl 10s job -- COMMAND\n"
+            "redlock: no command was given; put it after `--`, as in: redlock run --ttl 10s job -- COMMAND\n"
         ),
         "{said}"
     );
@@ -322,20 +322,20 @@ fn other_errors_are_not_reported_as_missing_dashes() {
 #[test]
 fn an_invalid_duration_is_explained_in_the_units_that_people_write() {
     for (option, words) in [
-        ("--ttl=0", "too short: at least 3ms"),
-        ("--ttl=2ms", "too short: at least 3ms"),
-        ("--ttl=101y", "too long: at most 100 years"),
-        ("--ttl=abc", "not a duration like 10s or 2m"),
-        ("--ttl=", "not a duration like 10s or 2m"),
-        ("--ttl=5M", "minutes or months?"),
-        ("--at-least=1h 10M", "minutes or months?"),
-        ("--at-most=10M", "minutes or months?"),
-        ("--wait=-1", "not a duration like 10s or 2m"),
-        ("--wait=1e300", "not a duration like 10s or 2m"),
-        ("--at-most=5x", "not a duration like 10s or 2m"),
-        ("--at-least=0", "too short: at least 3ms"),
-        ("--at-least=101y", "too long: at most 100 years"),
-        ("--at-least=36499d", "for which the lock needs a TTL of 100years"),
+        ("--ttl=0", "the duration must be at least 3ms"),
+        ("--ttl=2ms", "the duration must be at least 3ms"),
+        ("--ttl=101y", "the duration must be at most 100 years"),
+        ("--ttl=abc", "expected a duration such as 10s or 2m"),
+        ("--ttl=", "expected a duration such as 10s or 2m"),
+        ("--ttl=5M", "the unit M is ambiguous"),
+        ("--at-least=1h 10M", "the unit M is ambiguous"),
+        ("--at-most=10M", "the unit M is ambiguous"),
+        ("--wait=-1", "expected a duration such as 10s or 2m"),
+        ("--wait=1e300", "expected a duration such as 10s or 2m"),
+        ("--at-most=5x", "expected a duration such as 10s or 2m"),
+        ("--at-least=0", "the duration must be at least 3ms"),
+        ("--at-least=101y", "the duration must be at most 100 years"),
+        ("--at-least=36499d", "needs a TTL of 100years"),
     ] {
         let said = said(
             &["run", "--node", "a:1", "--ttl=15s", option, "job", "--", "true"][..]
@@ -347,7 +347,7 @@ fn an_invalid_duration_is_explained_in_the_units_that_people_write() {
         assert!(said.contains(words), "{option}: {said}");
     }
     let said = said(&["status", "--node", "a:1", "--timeout=0", "job"]);
-    assert!(said.contains("too short: no node replies in no time"), "{said}");
+    assert!(said.contains("the timeout must be greater than zero"), "{said}");
 }
 
 #[test]

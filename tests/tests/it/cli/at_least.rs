@@ -64,7 +64,7 @@ fn it_says_for_how_long_the_lock_stays_only_when_asked() {
     let servers = Server::start_some(3);
     let ended = CommandLine::new(&servers, "run --verbose --at-least 1m x").script("true").finish();
     assert_eq!(ended.code, 0);
-    assert!(ended.err.contains("redlock: the lock stays for another 5"), "{}", ended.err);
+    assert!(ended.err.contains("redlock: the lock remains held for another 5"), "{}", ended.err);
     assert!(!ended.err.contains("released") && !ended.err.contains("release:"), "{}", ended.err);
     let left = servers[0].ttl("x").unwrap();
     assert!((Duration::from_secs(50)..Duration::from_secs(61)).contains(&left), "{left:?}");
@@ -72,7 +72,7 @@ fn it_says_for_how_long_the_lock_stays_only_when_asked() {
     let ended =
         CommandLine::new(&servers, "run --verbose --ttl 30s --at-least 500ms y").script("sleep 1").finish();
     assert_eq!(ended.code, 0, "{}", ended.err);
-    assert!(ended.err.contains("redlock: released\n"), "{}", ended.err);
+    assert!(ended.err.contains("redlock: released the lock\n"), "{}", ended.err);
     assert!(everywhere(&servers, "y", None));
 }
 
@@ -83,7 +83,7 @@ fn the_lock_stays_when_the_command_is_stopped_sooner_and_not_when_it_cannot_star
     let ended = ended.finish();
     assert_eq!(
         (ended.code, ended.err.as_str()),
-        (124, "redlock: --at-most has passed: stopping the command\n")
+        (124, "redlock: the --at-most time limit was reached: stopping the command\n")
     );
     let ended =
         CommandLine::new(&servers, "run --at-least 1m y").arguments(["--", "no-such-command"]).finish();
@@ -128,7 +128,8 @@ fn a_time_that_max_ttl_does_not_allow_is_refused() {
     };
     assert_eq!(
         refused("--max-ttl 1m --at-least 1m"),
-        "redlock: --at-least is 1m, for which the lock needs a TTL of 1m 609ms, as clocks may drift: it may be 1m at most\n"
+        "redlock: --at-least 1m needs a TTL of 1m 609ms to allow for clock drift, but the maximum TTL is \
+         1m; use a shorter --at-least\n"
     );
     let said = refused("--max-ttl 10s --at-least 5s --ttl 20s");
     assert_eq!(said, "redlock: invalid request: a TTL of 20s is too long: at most 10s\n");

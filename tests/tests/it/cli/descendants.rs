@@ -85,7 +85,7 @@ fn the_lock_stays_until_what_ignores_sigterm_in_a_session_of_its_own_has_ended()
     let servers = Server::start_some(3);
     let (mut process, other) = start(&servers, "x", WITH_SESSIONS[2].1);
     process.signal(Signal::TERM);
-    let reported = soon(|| process.err().contains("the command has ended, but not all of group "));
+    let reported = soon(|| process.err().contains("the command has ended, but process group "));
     let held = !everywhere(&servers, "x", None);
     kill(&other);
     assert!(reported && held, "{}", process.err());
@@ -100,7 +100,7 @@ fn what_has_lost_its_parent_by_sigterm_ends_when_redlock_is_killed_afterwards() 
     at_once(WITH_SESSIONS[2..].iter().zip(["x", "y"]), |((what, script), name)| {
         let (mut process, other) = start(&servers, name, script);
         process.signal(Signal::TERM);
-        assert!(soon(|| process.err().contains("the command has ended, but not all of group ")), "{what}");
+        assert!(soon(|| process.err().contains("the command has ended, but process group ")), "{what}");
         process.signal(Signal::KILL);
         process.wait();
         let gone = soon(|| !runs(&other));
@@ -123,7 +123,8 @@ fn a_daemon_goes_on_and_is_named() {
         kill(&other);
         assert!(goes_on, "{how:?}: {}", ended.err);
         let line =
-            format!("redlock: not stopped, and without the lock on {name} from now on: process {other}\n");
+            format!("redlock: these processes were not stopped, and keep running without the lock on \
+             {name}: {other}\n");
         assert_eq!(ended.err.ends_with(&line), how != End::Signal(Signal::KILL), "{how:?}: {}", ended.err);
     });
 }

@@ -47,7 +47,7 @@ fn a_lock_that_was_taken_away_stops_the_command() {
     let ended = process.wait();
     assert_eq!(ended.code, 79, "{}", ended.err);
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
-    assert!(ended.err.contains("the lock on x is lost"), "{}", ended.err);
+    assert!(ended.err.contains("the lock on x was lost ("), "{}", ended.err);
     let refused =
         servers[..2].iter().all(|server| ended.err.contains(&format!("{}: refused", server.address())));
     assert!(refused, "{}", ended.err);
@@ -82,7 +82,7 @@ fn when_a_majority_falls_silent_the_command_is_gone_before_the_lock_ends() {
     assert!(lived < TTL, "{lived:?}: {}", ended.err);
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
     assert!(soon(|| !runs(&background)));
-    assert!(ended.err.contains("no quorum extends the lock on x"), "{}", ended.err);
+    assert!(ended.err.contains("cannot extend the lock on x on a quorum"), "{}", ended.err);
     let silent = |server: &Server| ended.err.contains(&format!("{}: indeterminate", server.address()));
     assert!(servers[..2].iter().all(silent), "{}", ended.err);
     servers.iter().for_each(Server::resume);
@@ -112,7 +112,7 @@ fn a_minority_that_stops_or_dies_does_not_matter() {
             servers[1].kill();
         }
         assert!(is_extended(&servers[0]), "{}", process.err());
-        assert!(soon(|| process.err().ends_with(": the others hold the lock\n")), "{}", process.err());
+        assert!(soon(|| process.err().ends_with("; the lock still has a quorum\n")), "{}", process.err());
         fs::write(process.path("go"), "").unwrap();
         let ended = process.wait();
         assert_eq!(ended.code, 5, "stopped: {stop}: {}", ended.err);
@@ -134,7 +134,7 @@ fn success_means_that_the_lock_was_held_to_the_end() {
     fs::write(process.path("go"), "").unwrap();
     let ended = process.wait();
     assert_eq!(ended.code, 79, "{}", ended.err);
-    assert!(ended.err.contains("gone when the command had ended (with 0)"), "{}", ended.err);
+    assert!(ended.err.contains("code 0, but the lock had already been lost"), "{}", ended.err);
 }
 
 #[test]

@@ -194,7 +194,7 @@ fn a_run_within_a_run_of_the_same_name_is_reported() {
 fn waits_for_a_run_around_it(line: CommandLine, held: &str) {
     let process = line.start();
     let line =
-        format!("redlock: a `redlock run` around this one holds {held}: each would wait for the other\n");
+        format!("redlock: deadlock: an enclosing `redlock run` already holds {held}; use another lock name\n");
     assert!(soon(|| process.err().contains(&line)), "{}", process.err());
     process.signal(Signal::TERM);
     let ended = process.finish();
@@ -268,7 +268,7 @@ fn an_unbounded_wait_outlasts_an_outage_and_reports_it() {
     servers[1].kill();
     servers[2].kill();
     let mut process = CommandLine::new(&servers, "run x").script("echo ran").start();
-    assert!(soon(|| process.err().contains("no quorum of nodes works")));
+    assert!(soon(|| process.err().contains("no quorum of servers is available")));
     assert!(!process.has_ended());
     servers[1].restart();
     let ended = process.finish();
@@ -291,7 +291,7 @@ fn servers_that_close_idle_connections_are_well() {
         fs::write(process.path("go"), "").unwrap();
         let ended = process.wait();
         assert_eq!(ended.code, 0, "{}", ended.err);
-        assert!(!ended.err.contains(" of nodes works") && !ended.err.contains("minority"), "{}", ended.err);
+        assert!(!ended.err.contains(" of servers is available") && !ended.err.contains("minority"), "{}", ended.err);
     });
 }
 
@@ -316,7 +316,7 @@ fn nodes_that_refuse_writes_are_reported_once_and_once_more_when_they_accept_the
         };
         tell(refuse);
         let mut process = CommandLine::new(&servers, "run x").script("echo ran").start();
-        assert!(soon(|| process.err().contains("no quorum of nodes works")), "{error}: {}", process.err());
+        assert!(soon(|| process.err().contains("no quorum of servers is available")), "{error}: {}", process.err());
         let reported = servers[0].calls("set");
         assert!(soon(|| servers[0].calls("set") >= reported + 4), "{error}: it does not try again");
         assert!(!process.has_ended() && process.err().lines().count() == 1, "{}", process.err());
@@ -326,8 +326,8 @@ fn nodes_that_refuse_writes_are_reported_once_and_once_more_when_they_accept_the
         assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
         // One of the two accepts them first, and the lock may be had before the other does: that is reported,
         // too.
-        let again = "\nredlock: a quorum of nodes works again\n";
-        assert_eq!(ended.err.matches("no quorum of nodes works").count(), 1, "{}", ended.err);
+        let again = "\nredlock: a quorum of servers is available again\n";
+        assert_eq!(ended.err.matches("no quorum of servers is available").count(), 1, "{}", ended.err);
         assert_eq!(ended.err.matches(again).count(), 1, "{}", ended.err);
     });
 }
@@ -359,7 +359,7 @@ fn an_unhealthy_minority_is_one_warning_per_run_and_none_when_quiet() {
         for (options, process) in runs {
             let ended = process.finish();
             let warnings =
-                ended.err.lines().filter(|line| line.contains("a minority of the nodes")).collect::<Vec<_>>();
+                ended.err.lines().filter(|line| line.contains("a minority of the servers")).collect::<Vec<_>>();
             let context = format!("{fault}, {options}: {}", ended.err);
             assert_eq!((ended.code, ended.out.as_str()), (5, ""), "{context}");
             assert_eq!(warnings.len(), usize::from(options != "--quiet"), "{context}");
@@ -383,7 +383,7 @@ fn a_silent_minority_is_reported_although_the_command_ends_at_once() {
     servers[1].resume();
     assert_eq!(ended.code, 5, "{}", ended.err);
     let line =
-        format!("redlock: a minority of the nodes does not work ({}: no answer yet): ", servers[1].address());
+        format!("redlock: a minority of the servers is failing ({}: no answer yet); ", servers[1].address());
     assert!(ended.err.starts_with(&line) && ended.err.lines().count() == 1, "{}", ended.err);
 }
 
@@ -424,7 +424,7 @@ fn names_that_are_too_long_for_the_environment_are_left_out_with_a_warning() {
     let line = CommandLine::new(&servers, "run").variable("REDLOCK_RESOURCES", "inherited").arguments(names);
     let ended = line.script("echo ${REDLOCK_RESOURCES-none} $REDLOCK_TTL_MS").finish();
     assert_eq!((ended.code, ended.out.as_str()), (0, "none 30000\n"), "{}", ended.err);
-    assert_eq!(ended.err.matches("REDLOCK_RESOURCES is left out").count(), 1, "{}", ended.err);
+    assert_eq!(ended.err.matches("REDLOCK_RESOURCES is not set").count(), 1, "{}", ended.err);
 }
 
 #[test]
@@ -432,7 +432,7 @@ fn a_command_runs_no_longer_than_at_most() {
     let servers = Server::start_some(3);
     let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms x").script("sleep 20").finish();
     assert_eq!(ended.code, 124, "{}", ended.err);
-    assert!(ended.err.contains("--at-most has passed"), "{}", ended.err);
+    assert!(ended.err.contains("the --at-most time limit was reached"), "{}", ended.err);
     assert!((500..10_000).contains(&ended.took.as_millis()), "{:?}", ended.took);
     assert!(gone(&servers, "x"));
 }
@@ -445,7 +445,7 @@ fn after_at_most_the_command_has_as_long_to_end_as_kill_after_says() {
     let line = CommandLine::new(&servers, "run --ttl 6s --at-most 3s --kill-after 1m x");
     let mut process = line.script(script).start();
     process.wait_for("up");
-    assert!(soon(|| process.err().contains("--at-most has passed")));
+    assert!(soon(|| process.err().contains("the --at-most time limit was reached")));
     assert!(is_extended(&servers[0]) && is_extended(&servers[0]), "{}", process.err());
     fs::write(process.path("go"), "").unwrap();
     let ended = process.wait();

@@ -73,7 +73,7 @@ fn commands_that_share_a_lock_run_together_and_exclude_others() {
 #[test]
 fn options_that_contradict_each_other_are_refused() {
     for (line, part) in [
-        ("run --permits 2 a b", "--permits takes one name, and \"b\" is another one"),
+        ("run --permits 2 a b", "--permits takes only one name, but \"b\" was also given"),
         ("run --permits 0 a", "0 is not in 1..=10000"),
         ("run --permits 2 --any a", "cannot be used with"),
         ("run --shared --fenced a", "cannot be used with"),

@@ -186,12 +186,12 @@ fn who_was_stopped_for_longer_than_the_lock_lives_learns_that_it_was_lost() {
     let mut process = CommandLine::new(&servers, "run --ttl 6s x").script("echo up >up; sleep 60").start();
     process.wait_for("up");
     process.signal(Signal::TSTP);
-    assert!(soon(|| process.err().contains("redlock no longer responds")), "{}", process.err());
+    assert!(soon(|| process.err().contains("redlock is not responding")), "{}", process.err());
     assert!(soon(|| servers.iter().all(|server| server.get("x").is_none())));
     process.signal(Signal::CONT);
     let ended = process.finish();
     // It may notice first that the lock is lost, or that its command has been stopped.
-    let is_told = ["x is lost", "x was lost before the command ended"].map(|said| ended.err.contains(said));
+    let is_told = ["x was lost (", "x was lost before the command ended"].map(|said| ended.err.contains(said));
     assert!(ended.code == 79 && is_told.contains(&true), "{}", ended.err);
     assert!(!ended.err.contains("watchdog"), "{}", ended.err);
 }
@@ -226,7 +226,7 @@ fn the_lock_stays_while_a_process_of_another_user_runs_in_own_pid_namespace() {
     let script = "echo up >up; setpriv --reuid 65533 sh -c 'while [ ! -e go ]; do sleep 0.1; done'; true";
     let mut process = CommandLine::new(&servers, run).within(AS_USER).script(script).start();
     process.wait_for("up");
-    let reported = soon(|| process.err().contains("until it ends, the lock on x stays"));
+    let reported = soon(|| process.err().contains("holding the lock on x until it exits"));
     assert!(reported, "it needs root, unshare and setpriv of util-linux: {}", process.err());
     assert!(is_extended(&servers[0]), "{}", process.err());
     fs::write(process.path("go"), "").unwrap();
@@ -245,7 +245,7 @@ fn a_process_of_another_user_that_outlives_the_lock_is_reported_in_own_pid_names
     servers.iter().for_each(|server| server.command::<()>(&["SET", "x", "another"]));
     let ended = process.wait();
     assert_eq!(ended.code, 79, "{}", ended.err);
-    assert!(ended.err.contains("has not ended, and goes on without the lock on x"), "{}", ended.err);
+    assert!(ended.err.contains("is still running without the lock on x"), "{}", ended.err);
     assert!(ended.took < Duration::from_secs(20), "{:?}", ended.took);
 }
 
@@ -258,7 +258,7 @@ fn a_signal_that_does_not_reach_the_command_is_reported_in_own_pid_namespace() {
     assert!(soon(|| process.err().ends_with('\n')));
     fs::write(process.path("go"), "").unwrap();
     let ended = process.finish();
-    let expected = "redlock: cannot pass SIGTERM on to the command: Operation not permitted (os error 1)\n";
+    let expected = "redlock: cannot forward SIGTERM to the command: Operation not permitted (os error 1)\n";
     assert_eq!(ended.err, expected);
     assert!(gone(&servers, "x"));
 }
@@ -274,7 +274,7 @@ fn the_lock_stays_until_what_the_command_waited_for_has_ended_too() {
         let mut process = CommandLine::new(&servers, "run --ttl 9s x").script(&script).start();
         process.wait_for("up");
         process.signal(Signal::TERM);
-        assert!(soon(|| process.err().contains("the command has ended, but not all of group ")));
+        assert!(soon(|| process.err().contains("the command has ended, but process group ")));
         assert!(is_extended(&servers[0]), "{}", process.err());
         fs::write(process.path("go"), "").unwrap();
         let ended = process.wait();

@@ -160,7 +160,7 @@ fn trial_write_warns_if_it_is_not_permitted_and_works_with_a_permitted_name() {
         CommandLine::bare(&format!("status --strict --timeout 20s --node {url} {resource}")).finish()
     };
     let ended = status("");
-    assert!(ended.code == 2 && ended.out.contains("cannot check whether it accepts writes"), "{ended:?}");
+    assert!(ended.code == 2 && ended.out.contains("cannot check whether the server accepts writes"), "{ended:?}");
     let ended = status("locks:monitoring");
     assert_eq!(ended.code, 0, "{ended:?}");
 
@@ -230,7 +230,7 @@ fn a_user_without_info_is_a_warning_and_with_a_guard_a_rejection() {
         CommandLine::bare(&format!("status {options}")).variable("REDLOCK_NODES", &urls.join(" ")).finish()
     };
     let ended = status("x");
-    let warning = "warning: it hides what it is: allow its user to call INFO";
+    let warning = "warning: cannot determine the server's role; grant +info to the Redis user";
     assert_eq!((ended.code, ended.out.matches(warning).count()), (0, 3), "{ended:?}");
     let ended = status("--max-ttl 1m");
     assert_eq!(ended.code, 78, "{ended:?}");

@@ -28,7 +28,7 @@ impl Terminal {
     }
 
     fn wait_until_it_is_stopped(&self) {
-        let reported = soon(|| self.process.err().contains("wants the terminal"));
+        let reported = soon(|| self.process.err().contains("tried to use the terminal"));
         assert!(reported, "it needs setsid of util-linux: {}", self.process.err());
     }
 }
@@ -60,7 +60,7 @@ fn a_command_that_is_stopped_because_it_wants_the_terminal_does_not_hold_the_loc
     terminal.wait_until_it_is_stopped();
     let ended = terminal.process.wait();
     assert_eq!(ended.code, 149, "{}", ended.err);
-    assert!(ended.err.contains("stopped for a whole TTL"), "{}", ended.err);
+    assert!(ended.err.contains("waited for the terminal for a whole TTL"), "{}", ended.err);
     assert!(gone(&servers));
 }
 
@@ -84,5 +84,5 @@ fn messages_name_signals_without_quotes() {
     assert!(soon(|| process.err().contains("acquire: refused")));
     process.signal(Signal::TERM);
     let ended = process.finish();
-    assert!(ended.err.contains("redlock: SIGTERM came while waiting"), "{}", ended.err);
+    assert!(ended.err.contains("redlock: received SIGTERM while waiting"), "{}", ended.err);
 }

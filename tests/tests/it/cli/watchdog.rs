@@ -136,7 +136,7 @@ fn a_command_that_ignores_sigterm_is_killed_and_only_the_true_reason_is_reported
     let ended =
         CommandLine::new(&servers, "run --at-most 300ms --kill-after 500ms x").script(script).finish();
     assert_eq!(ended.code, 124, "{}", ended.err);
-    assert_eq!(ended.err, "redlock: --at-most has passed: stopping the command\n");
+    assert_eq!(ended.err, "redlock: the --at-most time limit was reached: stopping the command\n");
 }
 
 #[test]

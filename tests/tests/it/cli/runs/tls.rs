@@ -109,8 +109,8 @@ fn servers_that_want_a_certificate_get_it() {
         (&*format!("--cert {cert} --key {key}"), "rediss://", 78, "certificate refused"),
         (&*format!("--cacert {ca}"), "redis://", 64, "rediss://"),
         (&*format!("--cacert {ca}"), "", 64, "rediss://"),
-        ("--cacert missing.pem", "rediss://", 64, "missing.pem: cannot read it: No such file"),
-        (&*format!("--cacert {key}"), "rediss://", 64, "there is no CERTIFICATE in it"),
+        ("--cacert missing.pem", "rediss://", 64, "missing.pem: cannot read the file: No such file"),
+        (&*format!("--cacert {key}"), "rediss://", 64, "contains no CERTIFICATE"),
         (&*format!("--cert {cert} --key {encrypted}"), "rediss://", 64, "the key is encrypted"),
         (&*format!("--cert {cert}"), "rediss://", 64, "--key <FILE>"),
     ] {
