@@ -1,11 +1,18 @@
-//! The conformance suite: does a backend keep the contract of [`LockBackend`]?
+//! Tests whether a backend follows the contract of [`LockBackend`].
 //!
-//! It needs the backend, on a node that nothing else uses meanwhile, and a [`Runtime`] to sleep on:
+//! Run this suite in your tests if you implement or wrap a backend. The lock manager can provide mutual
+//! exclusion only if its backends follow the contract, and many mistakes show up only under concurrency or
+//! after a fault.
+//!
+//! The suite needs your backend and a [`Runtime`] for its timers. Connect the backend to a server that
+//! nothing else uses during the run.
+//!
+//! # Examples
 //!
 //! ```
 //! use redlock_core::{MemoryBackend, TokioRuntime, conformance};
 //!
-//! // On a real clock, for a node that is not in memory.
+//! // Leave out `start_paused` if your backend talks to a real server.
 //! #[tokio::main(flavor = "current_thread", start_paused = true)]
 //! async fn main() -> Result<(), conformance::Violations> {
 //!     let runtime = TokioRuntime::current();
@@ -16,20 +23,31 @@
 //! }
 //! ```
 //!
-//! Faults need more: a [`NodeControl`], with which the suite stops the node, shuts it down and counts its
-//! commands, and a second instance of the backend. [`Suite`] accepts both, and has the other settings.
-//! [`Passed::skipped`] names the checks that would need what it does not have.
+//! # Running every check
 //!
-//! Every check is also a function, to run it alone:
+//! [`check`] skips the checks that need more than one backend value. To run those checks too, create a
+//! [`Suite`] and give it a second instance of the backend and a [`NodeControl`]. The `NodeControl` lets the
+//! suite pause the server, shut it down and count its commands. [`Passed::skipped`] lists the checks that
+//! were skipped, and why.
+//!
+//! # Running one check
+//!
+//! Each check is also a function in this module, so you can run a failing check alone while you debug it:
 //! `conformance::an_extension_lengthens_the_ttl(&suite).await`.
 //!
-//! The suite does not flake: a busy machine makes it slow or undecided, but not wrong. A missing key counts
-//! against the backend only if the reply came before the key's expiry, and a key that is still there only if
-//! the request started after it. What depends on chance, such as the order between several connections, it
-//! finds in nearly every run, but not in each.
+//! # Results on a busy machine
 //!
-//! The suite uses names and tokens of its own, different ones in each run, and removes its keys at the end.
-//! The counters for fencing tokens cannot be removed: they expire after ten minutes.
+//! A busy machine can slow the suite down or make it skip a timing check, but it does not cause a false
+//! report about a key's expiry. The suite reports an early expiry only if the reply arrived before the key
+//! was due to expire. It reports a late expiry only if the request started after the key was due to expire.
+//!
+//! Some defects depend on chance, such as requests that overtake each other on different connections. The
+//! suite finds these defects in nearly every run, but can occasionally miss them.
+//!
+//! # What the suite leaves on the server
+//!
+//! Each run uses its own key names and tokens, and removes its keys at the end. A backend has no method that
+//! removes fencing counters, so the counters remain until they expire after ten minutes.
 
 #![allow(clippy::missing_errors_doc, reason = "a check has one error, and its docs are those of `Outcome`")]
 
@@ -63,12 +81,25 @@ pub use self::{
 };
 use crate::{backend::LockBackend, runtime::Runtime};
 
-/// Runs all checks that need the backend alone, with the default settings of [`Suite`].
+/// Checks a backend against the contract, using the default settings of [`Suite`].
+///
+/// This function skips the checks that need a [`NodeControl`] or a second instance of the backend.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_core::{LockBackend, Runtime, conformance};
+///
+/// async fn assert_conforms(backend: &dyn LockBackend, runtime: &dyn Runtime) {
+///     let passed = conformance::check(backend, runtime).await.unwrap();
+///     println!("{passed}");
+/// }
+/// ```
 ///
 /// # Errors
 ///
-/// [`Violations`]: how the backend broke its contract. Its `Debug` is as readable as its `Display`, so that
-/// `unwrap` and `?` in a test show everything.
+/// Returns [`Violations`] if the backend breaks the contract. Its `Debug` output is the same as its `Display`
+/// output, so `unwrap` and `?` in a test print the full report.
 pub async fn check(backend: &dyn LockBackend, runtime: &dyn Runtime) -> Result<Passed, Violations> {
     Suite::new(backend, runtime).check().await
 }
@@ -102,196 +133,280 @@ checks! {
     /// Those that may run at the same time. No other is meaningful when the first one fails.
     TOGETHER:
     ownership if always:
-        /// A free key is granted, and its release removes it.
+        /// Checks that a client can acquire a free key, and that releasing the key makes it free again.
         a_free_key_is_granted_and_released: HeldByToken,
-        /// An acquire of a key that another token holds is refused, and the key stays as it is.
+        /// Checks that a client cannot acquire a key that another client holds, and that the holder keeps the
+        /// key.
         a_held_key_is_refused_to_others: HeldByToken,
-        /// An extension of a key that is free, or that another token holds, is refused and changes nothing.
+        /// Checks that only the holder can extend a key.
+        ///
+        /// If the key is free or holds another token, `extend` must return `Refused` and change nothing.
         only_the_holder_extends: HeldByToken,
-        /// A release of a key that is free, or that another token holds, reports this and changes nothing.
+        /// Checks that only the holder can release a key.
+        ///
+        /// If the key is free or holds another token, `release` must return `NotHeld` and change nothing.
         only_the_holder_releases: HeldByToken,
-        /// Requests with another token neither lengthen nor shorten the TTL of a key.
+        /// Checks that requests from other clients neither lengthen nor shorten the TTL of a held key.
         others_leave_the_ttl_alone: HeldByToken,
-        /// A key is there for its TTL, and gone after it.
+        /// Checks that a key exists until its TTL has passed, and then expires.
         a_key_lives_for_its_ttl: HeldByToken,
-        /// Once a key has lapsed and another token holds it, the first token can do nothing to it.
+        /// Checks that a client whose key has expired cannot acquire, extend or release the next holder's
+        /// key.
         a_lapsed_key_is_not_the_old_holders: HeldByToken,
-        /// A TTL of 1 ms and one of [`MAX_TTL`](crate::MAX_TTL) work like any other.
+        /// Checks that the backend supports the shortest TTL, 1 ms, and the longest,
+        /// [`MAX_TTL`](crate::MAX_TTL).
         the_shortest_and_the_longest_ttl_are_kept: HeldByToken,
-        /// Of 50 clients that request a key at the same time, one gets it: the first.
+        /// Checks that only the first client succeeds when 50 clients request the same key concurrently.
         one_of_many_contenders_wins: HeldByToken,
-        /// The keys of one instance of the backend are there for another. Needs [`Suite::second`].
+        /// Checks that two instances of the backend see the same keys.
+        ///
+        /// This check needs [`Suite::second`].
         another_instance_sees_the_keys: HeldByToken,
-        /// After a grant, each instance reports the same server.
+        /// Checks that two instances of the backend report the same server ID after the server has granted a
+        /// request.
+        ///
+        /// This check needs [`Suite::second`].
         another_instance_knows_the_server_by_the_same_identity: OneIdentity,
-        /// An inspection reports the state of each key, in order, and changes nothing. A backend without this
-        /// ability rejects it.
+        /// Checks that `inspect` returns the state of each key in the requested order, and changes nothing.
+        ///
+        /// A backend that does not support `inspect` must return a `Rejected` error. The check is then
+        /// skipped.
         an_inspection_reports_the_keys: HeldByToken,
     extending if always:
-        /// A repeated acquire is granted again, and the key does not live longer for it.
+        /// Checks that repeating an `acquire` with the same token succeeds and does not extend the keys.
         a_repeated_acquire_is_granted_and_extends_nothing: Idempotent,
-        /// A repeated acquire after an extension does not shorten the extension.
+        /// Checks that repeating an `acquire` with a shorter TTL does not make the key expire sooner.
         a_repeated_acquire_shortens_nothing: Idempotent,
-        /// Keys that the token already holds do not prevent an acquire of more, and do not live longer for
-        /// it.
+        /// Checks that a client can acquire several keys when it already holds some of them.
+        ///
+        /// The keys that the client already held must keep their expiry time.
         an_acquire_of_some_that_are_held_is_granted: Idempotent,
-        /// An extension lets a key live for the TTL from then on.
+        /// Checks that `extend` makes a key expire after the new TTL, counted from the time of the request.
         an_extension_lengthens_the_ttl: ExtendNeverShortens,
-        /// An extension of several keys lengthens the TTL of each.
+        /// Checks that extending several keys in one request extends every key.
         an_extension_of_several_lengthens_all: ExtendNeverShortens,
-        /// An extension by less than the remaining TTL changes nothing.
+        /// Checks that `extend` leaves a key unchanged if the requested TTL is shorter than the remaining
+        /// TTL.
         an_extension_never_shortens: ExtendNeverShortens,
     names if always:
-        /// Names that look alike are different keys: with spaces, controls, NUL, letters beyond ASCII, of 1
-        /// KiB and more.
+        /// Checks that names that differ in any byte refer to different keys.
+        ///
+        /// The names include spaces, control characters, NUL bytes and non-ASCII letters. Some are longer
+        /// than 1 KiB.
         names_are_taken_byte_for_byte: HeldByToken,
-        /// A name with wildcards, or with the prefix of another one, stands for itself alone.
+        /// Checks that the backend never treats a name as a wildcard pattern or as a prefix of other names.
         names_are_no_patterns_and_no_prefixes: HeldByToken,
-        /// Tokens of 32 to 128 digits are different when one byte is different, or the length.
+        /// Checks that the backend distinguishes tokens that differ in only one byte, or only in length.
+        ///
+        /// The tokens have between 32 and 128 hexadecimal digits.
         tokens_are_compared_byte_for_byte: HeldByToken,
     multi_key if always:
-        /// An acquire of several keys takes none if another token holds one, whichever it is.
+        /// Checks that an `acquire` of several keys acquires none of them if another client holds any of
+        /// them.
         an_acquire_of_several_is_all_or_nothing: AllOrNothing,
-        /// An extension of several keys extends none if the token lacks one, whichever it is.
+        /// Checks that an `extend` of several keys extends none of them unless the client holds all of them.
         an_extension_of_several_is_all_or_nothing: AllOrNothing,
-        /// A release of several keys removes those that the token holds, and reports if one was not,
-        /// whichever it is.
+        /// Checks that a `release` of several keys removes the keys that the client holds, even if it does
+        /// not hold all of them.
+        ///
+        /// The reply must be `NotHeld` if any of the keys did not hold the client's token.
         a_release_of_several_removes_what_is_held: AllOrNothing,
-        /// A hundred keys are acquired, refused, extended and released as one.
+        /// Checks that the backend acquires, refuses, extends and releases 100 keys as a single lock.
         many_resources_are_one_request: AllOrNothing,
-        /// Of 40 clients that request the same two keys at the same time in either order, the first gets
-        /// both.
+        /// Checks that acquiring several keys is atomic.
+        ///
+        /// Forty clients request the same two keys concurrently, half of them in reverse order. The first
+        /// client must get both keys.
         several_resources_are_taken_at_one_instant: AllOrNothing,
     taking_over if always:
-        /// A replacement moves the keys to the new token: the old one can no longer change them, nor be
-        /// replaced again.
+        /// Checks that `replace` transfers the keys from the old token to the new token.
+        ///
+        /// Afterwards, the old token must not be able to extend or release the keys, or to transfer them to a
+        /// third token.
         a_replacement_gives_the_keys_to_the_new_token: HeldByToken,
-        /// A key that is free, or that another token holds, is not replaced.
+        /// Checks that `replace` is refused if the key is free or holds an unrelated token.
         a_replacement_needs_the_old_token: HeldByToken,
-        /// A replacement of several keys, one of which the old token does not hold, replaces none, whichever
-        /// it is.
+        /// Checks that a `replace` of several keys changes none of them if any key is free or holds an
+        /// unrelated token.
         a_replacement_of_several_is_all_or_nothing: AllOrNothing,
-        /// A repeated replacement is granted again, even if some of the keys have been replaced already.
+        /// Checks that repeating a `replace` succeeds, even if some or all of the keys already hold the new
+        /// token.
         a_repeated_replacement_is_granted: Idempotent,
-        /// The keys live at least for the TTL of the replacement, and never shorter than before.
+        /// Checks that `replace` extends the keys to the requested TTL, and never makes them expire sooner.
         a_replacement_lengthens_and_never_shortens: ExtendNeverShortens,
     order if always:
-        /// An acquire, its release and another client's acquire that are under way at once take effect in
-        /// this order, and so do extensions among them.
+        /// Checks that concurrent requests for one key take effect in the order in which they were first
+        /// polled.
+        ///
+        /// Two clients send a mix of `acquire`, `extend` and `release` requests without waiting for the
+        /// replies.
         requests_take_effect_in_order: InOrder,
-        /// A request with many long names, which takes longer to send and to read than the short one behind
-        /// it, is not overtaken. (Over several connections, as those of a pool, it is now and then, so there
-        /// are many.)
+        /// Checks that a short request does not overtake a large request that started earlier.
+        ///
+        /// The large request has many long names, so it takes longer to send and to parse. A connection pool
+        /// reorders such requests only occasionally, so the check tries many times.
         a_long_request_is_not_overtaken: InOrder,
-        /// A request whose future is dropped before its first poll does nothing, now or later.
+        /// Checks that a request never takes effect if its future is dropped before the first poll.
         a_request_that_was_never_polled_does_nothing: InOrder,
-        /// A release that is polled behind a dropped acquire leaves no key.
+        /// Checks that a `release` cleans up after an `acquire` whose future was polled once and then
+        /// dropped.
         a_release_removes_what_a_dropped_acquire_left: InOrder,
-        /// After requests that were dropped or timed out, each reply still belongs to its request.
+        /// Checks that each request receives its own reply after earlier requests were dropped or timed out.
         replies_belong_to_their_requests: InOrder,
-        /// 300 requests for one key that one task starts at once take effect in order. (A runtime limits the
-        /// work of a task between two yields; beyond that, queues appear full or empty to it.)
+        /// Checks that 300 requests for one key take effect in order when a single task starts them all at
+        /// once.
+        ///
+        /// Runtimes such as tokio limit how much work a task does before it must yield. Once a task has used
+        /// up that budget, channels appear full or empty to it, which can reorder its requests.
         order_is_kept_in_a_busy_task: InOrder,
-        /// Many requests, one after the other, each get the right reply.
+        /// Checks that every request in a long sequence receives the correct reply.
         many_requests_in_a_row_get_replies: InOrder,
     watching if watching::able:
-        /// A watch of keys that are free completes at once. A backend without this ability rejects it.
+        /// Checks that `watch` completes without waiting if the keys are already free.
+        ///
+        /// A backend that does not support `watch` must return a `Rejected` error. All checks of `watch` are
+        /// then skipped.
         a_watch_of_free_keys_completes_at_once: WatchMissesNothing,
-        /// A watch of a held key waits until its timeout, or until it is dropped.
+        /// Checks that a `watch` of a held key keeps waiting until it times out or is dropped.
         a_watch_of_held_keys_waits: WatchMissesNothing,
-        /// A key that is released between a refused acquire and the start of the watch, or at the same time,
-        /// ends the watch.
+        /// Checks that `watch` completes if the key is released just before the watch starts, or while it is
+        /// starting.
+        ///
+        /// A client calls `watch` after its `acquire` was refused, so the holder can release the key between
+        /// the two calls.
         a_release_beside_the_start_of_a_watch_is_not_missed: WatchMissesNothing,
-        /// A watch ends soon after the release of its key, through another instance of the backend if there
-        /// is one.
+        /// Checks that `watch` completes when another client releases the key.
+        ///
+        /// If you set [`Suite::second`], the release goes through the second instance of the backend.
         a_watch_ends_at_a_release_by_anybody: WatchMissesNothing,
-        /// Of many watches of one key each ends at its release, whichever others have been dropped before.
+        /// Checks that releasing a key completes all watches of that key, even if other watches were dropped
+        /// earlier.
         all_watches_of_a_key_end_at_its_release: WatchMissesNothing,
-        /// A watch ends when its key expires.
+        /// Checks that `watch` completes when the key expires.
         a_watch_ends_at_the_expiry: WatchMissesNothing,
-        /// A watch of several keys ends when the last one that is held has become free, and not before.
+        /// Checks that a `watch` of several keys waits until all of them are free, and then completes.
         a_watch_of_several_waits_for_all: WatchMissesNothing,
-        /// A watch of a key that is extended still ends at its release.
+        /// Checks that `watch` still detects the release of a key that was extended during the watch.
         a_watch_goes_on_after_an_extension: WatchMissesNothing,
     fencing if fencing::able:
-        /// A fenced acquire stores the token as any acquire does: others are refused, and only the holder
-        /// extends and releases.
+        /// Checks that `acquire_fenced` locks a key in the same way as `acquire`.
+        ///
+        /// Other clients must not be able to acquire or release the key, and the holder must be able to
+        /// extend and release it.
         a_fenced_acquire_stores_the_token: HeldByToken,
-        /// Each grant counts on by one, or up to a proposal that is higher. The first one of all starts at 1.
+        /// Checks that `acquire_fenced` increments the fencing counter, or sets it to the client's proposal
+        /// if that is higher.
+        ///
+        /// Without a higher proposal, a new counter must start at 1.
         a_grant_counts_on_or_up_to_the_proposal: CountersOnlyGrow,
-        /// A proposal that is far ahead of the node's clock is not taken: the counters end in the year 2255.
+        /// Checks that the server does not adopt a proposed fencing token that is far ahead of its wall
+        /// clock.
+        ///
+        /// Proposals are times in microseconds since 1970, and the counters have room for such times until
+        /// the year 2255. Without this limit, one client with a wrong clock could use up all fencing tokens.
         a_proposal_is_limited_by_the_nodes_clock: CountersOnlyGrow,
-        /// A repeated fenced acquire is granted with the same counter, whatever it proposes. With a further
-        /// key it counts.
+        /// Checks that repeating an `acquire_fenced` succeeds and returns the same counter, whatever value it
+        /// proposes.
+        ///
+        /// If the repeated request also acquires a free key, the counter must increase.
         a_repeated_fenced_acquire_keeps_the_counter: Idempotent,
-        /// A fenced acquire of several keys, one of which is held, takes none and changes no counter,
-        /// whichever it is.
+        /// Checks that an `acquire_fenced` of several keys changes no key and no counter if another client
+        /// holds any of the keys.
         a_fenced_acquire_of_several_is_all_or_nothing: AllOrNothing,
-        /// Several resources get one number, which is higher than the counter of each, and from which each
-        /// counts on.
+        /// Checks that an `acquire_fenced` of several keys sets all of their counters to the same value.
+        ///
+        /// That value must be higher than each counter was before, and each counter must continue from it.
         several_resources_get_one_number: CountersOnlyGrow,
-        /// A raise sets a counter that is lower, and leaves one that is higher, which is the reply.
+        /// Checks that `raise` increases a counter to the requested value, but never decreases it.
+        ///
+        /// The reply must contain the resulting counter.
         a_raise_sets_what_is_lower_and_leaves_what_is_higher: CountersOnlyGrow,
-        /// A raise of a key that is free, or that another token holds, is refused and changes no counter.
+        /// Checks that `raise` is refused and changes no counter if the key is free or holds another token.
         a_raise_needs_the_token: HeldByToken,
-        /// A raise of several keys raises the counters of all, and of none when the token holds only some of
-        /// them.
+        /// Checks that a `raise` of several keys raises every counter if the client holds all of the keys,
+        /// and no counter otherwise.
         a_raise_of_several_is_all_or_nothing: AllOrNothing,
-        /// A raise with a TTL lets the keys live for it, and never shorter than before; one without leaves
-        /// their expiry.
+        /// Checks that a `raise` with a TTL extends the keys, and never makes them expire sooner.
+        ///
+        /// A `raise` without a TTL must not change when the keys expire.
         a_raise_extends_by_its_ttl_and_never_shortens: ExtendNeverShortens,
-        /// A counter is still there when its key has been released, has expired, or has been given to another
-        /// token.
+        /// Checks that a fencing counter keeps its value when its key is released, expires or is transferred
+        /// to another token.
         a_counter_outlives_its_key: CountersOnlyGrow,
-        /// A counter that nobody has used for its TTL is gone, and no earlier.
+        /// Checks that an unused fencing counter exists for its own TTL, and then expires.
         a_counter_lives_for_its_ttl: CountersOnlyGrow,
-        /// A counter lives on from each raise, also from one to a lower number: it has to outlive a lock that
-        /// is extended for longer than its TTL.
+        /// Checks that every `raise` renews the counter's TTL, even if the requested value is lower than the
+        /// counter.
+        ///
+        /// Otherwise a lock that is extended for a long time would outlive its counter.
         a_raise_keeps_the_counter_alive: CountersOnlyGrow,
-        /// All numbers up to 2^53 - 1 are exact. When none is left, requests are rejected and change nothing.
+        /// Checks that fencing counters are exact up to their maximum, 2^53 - 1.
+        ///
+        /// A request that needs a higher value must fail with a `Rejected` error and change nothing.
         counters_are_exact_up_to_the_highest: CountersOnlyGrow,
     shortening if shortening::able:
-        /// Shortening makes the token's keys expire after the requested TTL, and never makes them live
-        /// longer.
+        /// Checks that `shorten` makes the client's keys expire after the requested TTL, and never extends
+        /// them.
         shortened_keys_expire_on_time: ShorteningIsNeverEarly,
-        /// Shortening does not affect a key that holds another token.
+        /// Checks that `shorten` does not affect a key that holds another token.
         shortening_needs_the_token: ShorteningIsNeverEarly,
-        /// Shortening a reader's hold does not affect the other readers of the key.
+        /// Checks that shortening one reader's hold on a key does not affect the other readers.
         shortening_affects_only_one_reader: ShorteningIsNeverEarly,
     notes if notes::able:
-        /// An inspection that asks for notes shows the last one of the holder, and none of an earlier holder.
-        /// Any other shows none.
+        /// Checks that `inspect` returns the current holder's latest note, and never an earlier holder's
+        /// note.
+        ///
+        /// An `inspect` request that does not ask for notes must not return any.
         a_note_is_shown_while_its_token_holds_the_key: NoteChangesNoLock,
-        /// A note of 256 bytes is stored whole, whatever its text.
+        /// Checks that the backend stores a note of up to 256 bytes unchanged, whatever characters it
+        /// contains.
         a_note_is_stored_as_it_is: NoteChangesNoLock,
-        /// No note is written at a key that is free, or that another token holds.
+        /// Checks that `annotate` stores no note if the key is free or holds another token.
         a_note_needs_the_token: NoteChangesNoLock,
-        /// A note is removed by its own token only, also when that no longer holds the key.
+        /// Checks that only the client that wrote a note can remove it.
+        ///
+        /// The client must be able to remove its note even after it has released the key.
         a_note_is_removed_by_its_token_alone: NoteChangesNoLock,
-        /// A note of several keys is beside each of those that the token holds, whichever these are.
+        /// Checks that an `annotate` of several keys stores the note for each key that the client holds, and
+        /// for no other key.
         a_note_is_beside_each_key_that_the_token_holds: NoteChangesNoLock,
-        /// Writing and removing a note changes neither the value of a key nor its TTL.
+        /// Checks that writing or removing a note changes neither the key's value nor its TTL.
         a_note_leaves_the_key_as_it_is: NoteChangesNoLock,
-        /// A note expires with its key. Written again after an extension, it lives on with it.
+        /// Checks that a note expires together with its key.
+        ///
+        /// If the client extends the key and then writes the note again, the note must outlast the key's
+        /// original TTL too.
         a_note_lives_as_long_as_its_key: NoteChangesNoLock,
     sharing if sharing::able:
-        /// Readers are granted beside each other, and keep out everybody else until the last one has left; a
-        /// holder that is no reader keeps them out.
+        /// Checks that a key works as a read-write lock.
+        ///
+        /// Several readers must be able to hold the key at the same time. Writers must be refused until the
+        /// last reader has released the key, and readers must be refused while a writer holds it.
         readers_share_a_key_and_keep_others_out: ReadersShare,
-        /// A key with readers is held until the last of them has left or its TTL has passed, and no longer.
+        /// Checks that a shared key becomes free exactly when its last reader releases it or reaches the end
+        /// of its TTL.
         a_key_is_held_until_the_last_reader_is_out: ReadersShare,
-        /// A reader whose TTL has passed is out, although others still read.
+        /// Checks that a reader loses the key when its own TTL expires, even if other readers still hold the
+        /// key.
         a_reader_is_out_after_its_own_ttl: ReadersShare,
-        /// A repeated acquire of a reader is granted and extends nothing. Its extension never shortens.
+        /// Checks that `acquire` and `extend` follow the same rules for readers as for exclusive holders.
+        ///
+        /// A repeated `acquire` must succeed without extending the reader's TTL, and `extend` must never
+        /// shorten that TTL.
         a_reader_acquires_again_and_extends_as_any_holder: ReadersShare,
-        /// A replacement gives the place of one reader to another, and leaves the others alone.
+        /// Checks that `replace` transfers one reader's hold to a new token without affecting the other
+        /// readers.
         a_reader_takes_the_place_of_another: ReadersShare,
-        /// A reader gets all of several keys or none, whichever is taken.
+        /// Checks that a reader that requests several keys acquires none of them if a writer holds any of
+        /// them.
         several_keys_are_read_together_or_not_at_all: AllOrNothing,
-        /// New readers of a key that has readers are refused while they are held back; everybody else is
-        /// served.
+        /// Checks that `hold_back` blocks new readers of a key that already has readers.
+        ///
+        /// Writers and the existing readers must not be affected.
         new_readers_wait_while_they_are_held_back: ReadersShare,
-        /// A watch of a reader waits for as long as new readers are held back, and not for those that read.
+        /// Checks that a reader's `watch` waits only while `hold_back` blocks new readers.
+        ///
+        /// The watch must not wait for the existing readers to release the key.
         a_watch_of_a_reader_ends_when_new_ones_are_let_in: WatchMissesNothing,
 }
 
@@ -299,36 +414,54 @@ checks! {
     /// Those that stop the node, restart it, or count what it does.
     ALONE:
     faults if always:
-        /// Every request, for one key or for several, is one command. Needs [`NodeControl::commands`].
+        /// Checks that the backend sends one command per request, whether the request has one key or several.
+        ///
+        /// This check needs [`NodeControl::commands`].
         a_request_is_one_command: OneRoundTrip,
-        /// A request without a reply is not sent again. Needs [`NodeControl::commands`] and
-        /// [`NodeControl::stop`].
+        /// Checks that the backend does not resend a request that received no reply.
+        ///
+        /// This check needs [`NodeControl::commands`] and [`NodeControl::stop`].
         a_request_is_not_sent_again: OneRoundTrip,
-        /// A request with a very short timeout ends before its deadline, with a reply or as indeterminate,
-        /// and the next ones work.
+        /// Checks that a request with a very short timeout ends on time, and that later requests still work.
+        ///
+        /// The request must return either a reply or an `Indeterminate` error.
         a_short_timeout_ends_the_request: BoundedByTimeout,
-        /// A timeout of [`MAX_TTL`](crate::MAX_TTL) works like any other.
+        /// Checks that requests work with a timeout as long as [`MAX_TTL`](crate::MAX_TTL).
         a_long_timeout_works: BoundedByTimeout,
-        /// While the node is stopped, requests end within their timeout, as indeterminate, and the first one
-        /// after that works. Needs [`NodeControl::stop`].
+        /// Checks that requests to a paused server time out with an `Indeterminate` error.
+        ///
+        /// The backend must work again within [`RECOVERY`] after the server resumes. This check needs
+        /// [`NodeControl::stop`].
         a_stopped_node_fails_before_the_deadline: BoundedByTimeout,
-        /// A request waits for a late reply within its timeout. Needs [`NodeControl::stop`].
+        /// Checks that the backend waits for a slow reply as long as the request's timeout allows.
+        ///
+        /// This check needs [`NodeControl::stop`].
         a_slow_reply_is_awaited: BoundedByTimeout,
-        /// On a stopped node, an acquire times out or is dropped, and its release is polled behind it: no key
-        /// is left when the node continues. Needs [`NodeControl::stop`].
+        /// Checks that a `release` cleans up after an `acquire` that timed out or was dropped while the
+        /// server was paused.
+        ///
+        /// No key may remain after the server resumes. This check needs [`NodeControl::stop`].
         a_release_behind_an_acquire_that_timed_out_leaves_no_key: InOrder,
-        /// While the node is down, requests fail within their timeout, as indeterminate or transient, and
-        /// work again soon after it is up. Needs [`NodeControl::shut_down`].
+        /// Checks that requests fail within their timeout while the server is down.
+        ///
+        /// The errors must be `Indeterminate` or `Transient`, and the backend must work again within
+        /// [`RECOVERY`] after the server starts. This check needs [`NodeControl::shut_down`].
         a_node_that_is_down_fails_before_the_deadline: BoundedByTimeout,
-        /// An acquire that timed out while the node was down does not run when the node is up again. Needs
-        /// [`NodeControl::shut_down`].
+        /// Checks that an `acquire` that failed while the server was down is not sent when the server comes
+        /// back.
+        ///
+        /// This check needs [`NodeControl::shut_down`].
         nothing_is_sent_late: BoundedByTimeout,
     uptime if always:
-        /// After a grant, the uptime is known, and then grows no faster than time passes. A backend without
-        /// this ability rejects it.
+        /// Checks that `uptime` is known once the server has granted a request, and never grows faster than
+        /// real time.
+        ///
+        /// A backend that does not support `uptime` must return a `Rejected` error. The check is then
+        /// skipped.
         an_uptime_grows_no_faster_than_time: UptimeNeverTooLong,
-        /// A node that has restarted without its keys has been running since then at most. Needs
-        /// [`NodeControl::restart_empty`](NodeControl::restart_empty).
+        /// Checks that `uptime` starts again from zero when the server restarts without its keys.
+        ///
+        /// This check needs [`NodeControl::restart_empty`].
         a_restart_begins_a_new_uptime: UptimeNeverTooLong,
 }
 

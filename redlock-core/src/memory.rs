@@ -1,4 +1,4 @@
-//! An in-process node, for unit tests, examples and simulations.
+//! An in-memory server for unit tests, examples and simulations.
 
 use std::{collections::BTreeMap, fmt, num::NonZeroU64, pin::pin, sync::Arc, time::Duration};
 
@@ -27,25 +27,33 @@ mod server;
 
 pub use self::register::{FencedRegister, StaleFence};
 
-/// An in-process node, on the runtime's clocks. It keeps the contract of [`LockBackend`], as a server does,
-/// and a test can stop, slow down, fail or wipe it.
+/// An in-memory server that lets you test code that uses locks without running Redis.
 ///
-/// Clones are cheap, and are the same node: a test keeps one and passes another to the lock manager. Two
-/// clones in one lock manager are one server, which has one vote.
+/// It follows the contract of [`LockBackend`] like a real server, and uses the runtime's clocks to expire
+/// keys. A test can pause it, slow it down, make its requests fail or erase its data.
+///
+/// Clones are cheap and refer to the same server, so a test can give one clone to the lock manager and keep
+/// another to inject faults. Create each server with its own call to [`new`](Self::new): two clones in one
+/// lock manager count as one server and have one vote.
+///
+/// # Examples
 ///
 /// ```
 /// use std::time::Duration;
 /// use redlock_core::{Error, MemoryBackend, Redlock, TokioRuntime};
 ///
-/// // On a paused clock the test takes no time, however long it waits.
+/// // With a paused clock, sleeps and timeouts take no real time.
 /// #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// async fn main() -> Result<(), Box<dyn std::error::Error>> {
 ///     let runtime = TokioRuntime::current();
 ///     let nodes = [(); 3].map(|()| MemoryBackend::new(runtime.clone()));
 ///     let redlock = Redlock::builder(runtime).nodes(nodes.clone()).build()?;
 ///
+///     // Two of three servers are still a quorum.
 ///     nodes[0].stop();
 ///     let lock = redlock.lock("report", Duration::from_secs(10)).await?;
+///
+///     // One server is not a quorum, but the existing lock remains valid.
 ///     nodes[1].shut_down();
 ///     let error = redlock.lock("other", Duration::from_secs(10)).await.unwrap_err();
 ///     assert!(matches!(error, Error::NoQuorum(_)));
@@ -56,11 +64,17 @@ pub use self::register::{FencedRegister, StaleFence};
 ///
 /// # A paused clock
 ///
-/// `start_paused` is for nodes in memory only. While a test waits for the reply of a server, tokio sets a
-/// paused clock forward to the next timer: the request times out, and no lock is ever granted.
+/// Use tokio's `start_paused` only if all servers are in memory. While a test waits for a real server's
+/// reply, tokio moves a paused clock forward to the next timer. Every request then times out, and the test
+/// never acquires a lock.
 ///
-/// Let time pass with `tokio::time::sleep`. `tokio::time::advance` leaves no time to extend a lock: one that
-/// is kept alive is lost when the clock jumps over its TTL.
+/// To let time pass, call `tokio::time::sleep` rather than `tokio::time::advance`. `advance` jumps ahead
+/// without giving the background task time to extend locks, so a jump past a lock's TTL loses the lock.
+///
+/// # Resource names
+///
+/// Methods that take a `resource`, such as [`get`](Self::get) and [`set`](Self::set), expect the name of the
+/// key on the server. Include the lock manager's key prefix if it has one.
 #[derive(Clone)]
 pub struct MemoryBackend {
     name: Option<String>,
@@ -68,34 +82,68 @@ pub struct MemoryBackend {
 }
 
 impl MemoryBackend {
-    /// An empty, healthy node.
+    /// Creates an empty, running server that uses the clocks of `runtime`.
     #[must_use]
     pub fn new(runtime: impl Runtime) -> Self {
         Self { name: None, node: Arc::new(Server::new(runtime)) }
     }
 
-    /// The same node under a name, which errors show. The default is none.
+    /// Sets the name that identifies this server in error messages. By default, the server has no name.
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// Stops the node as SIGSTOP stops a process: requests wait, and run when it [resumes](Self::resume),
-    /// even if their callers have gone.
+    /// Pauses the server, as SIGSTOP pauses a process.
+    ///
+    /// Requests queue up until you call [`resume`](Self::resume). They then run even if their callers have
+    /// stopped waiting.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlock_core::{Error, MemoryBackend, Redlock};
+    /// # async fn example(redlock: Redlock, node: MemoryBackend) -> Result<(), Error> {
+    /// // `node` is the lock manager's only node.
+    /// node.stop();
+    /// let result = redlock.try_lock("report", Duration::from_secs(10)).await;
+    /// assert!(matches!(result, Err(Error::NoQuorum(_))));
+    /// node.resume();
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn stop(&self) {
         self.node.state().stopped = true;
     }
 
-    /// Lets a stopped node run again, beginning with the requests that waited.
+    /// Resumes a server that [`stop`](Self::stop) paused. The queued requests run first.
     pub fn resume(&self) {
         self.node.state().stopped = false;
         self.node.run_due();
     }
 
-    /// Shuts the node down: requests fail at once as [`BackendErrorKind::Indeterminate`], and so do those
-    /// that waited. The node keeps its keys, which still expire: see [`restart_empty`](Self::restart_empty)
-    /// for one that forgets them.
+    /// Shuts the server down until you call [`start`](Self::start).
+    ///
+    /// Queued requests and new requests fail immediately with [`BackendErrorKind::Indeterminate`]. The server
+    /// keeps its keys, and their TTLs continue to run. To simulate a server that loses its keys, use
+    /// [`restart_empty`](Self::restart_empty).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlock_core::{Error, MemoryBackend, Redlock};
+    /// # async fn example(redlock: Redlock, node: MemoryBackend) -> Result<(), Error> {
+    /// // `node` is the lock manager's only node.
+    /// node.shut_down();
+    /// let result = redlock.try_lock("report", Duration::from_secs(10)).await;
+    /// assert!(matches!(result, Err(Error::NoQuorum(_))));
+    /// node.start();
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn shut_down(&self) {
         let waiting = {
             let mut state = self.node.state();
@@ -106,8 +154,10 @@ impl MemoryBackend {
         drop(waiting);
     }
 
-    /// Starts a node that was shut down. Its [uptime](LockBackend::uptime) counts from now; until then it has
-    /// been running forever. A node that was only stopped [resumes](Self::resume).
+    /// Starts a server that was shut down, and resets its [uptime](LockBackend::uptime) to zero.
+    ///
+    /// If the server was only paused, this method [resumes](Self::resume) it and leaves the uptime unchanged.
+    /// A server that has never been restarted reports an uptime of [`Duration::MAX`].
     pub fn start(&self) {
         let now = self.node.runtime.now();
         {
@@ -120,36 +170,76 @@ impl MemoryBackend {
         self.resume();
     }
 
-    /// Restarts the node without its keys, as a server that keeps nothing on disk: requests that waited fail
-    /// as [`BackendErrorKind::Indeterminate`].
+    /// Restarts the server and erases its data, like a Redis server without persistence.
+    ///
+    /// Queued requests fail with [`BackendErrorKind::Indeterminate`].
     pub fn restart_empty(&self) {
         self.shut_down();
         self.clear();
         self.start();
     }
 
-    /// From now on requests arrive and run this much later. The default is zero.
+    /// Delays each new request by `delay` before the server runs it. The default is zero.
     pub fn delay_requests(&self, delay: Duration) {
         self.node.state().request_delay = delay.min(MAX_TTL);
     }
 
-    /// From now on requests run at once, but their replies come this much later. The default is zero.
+    /// Delays each reply by `delay`, without delaying the request's effect on the server. The default is
+    /// zero.
     pub fn delay_replies(&self, delay: Duration) {
         self.node.state().reply_delay = delay;
     }
 
-    /// The next `requests` requests fail as `kind` and do not run.
+    /// Makes the next `requests` requests fail with an error of the given `kind`, without running them.
+    ///
+    /// This call replaces any failures that remain from an earlier call to this method or to
+    /// [`lose_next_replies`](Self::lose_next_replies).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlock_core::{Error, MemoryBackend, Redlock};
+    /// # async fn example(redlock: Redlock, node: MemoryBackend) -> Result<(), Error> {
+    /// use redlock_core::BackendErrorKind;
+    ///
+    /// // `node` is the lock manager's only node.
+    /// node.fail_next(1, BackendErrorKind::Rejected);
+    /// let result = redlock.try_lock("report", Duration::from_secs(10)).await;
+    /// assert!(matches!(result, Err(Error::Rejected(_))));
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn fail_next(&self, requests: usize, kind: BackendErrorKind) {
         self.node.state().failures = Some((requests, Failure::Refuse(kind)));
     }
 
-    /// The next `requests` requests run, but their replies are lost: they fail as
-    /// [`BackendErrorKind::Indeterminate`].
+    /// Makes the server run the next `requests` requests but lose their replies.
+    ///
+    /// The callers receive [`BackendErrorKind::Indeterminate`] errors. This call replaces any failures that
+    /// remain from an earlier call to this method or to [`fail_next`](Self::fail_next).
     pub fn lose_next_replies(&self, requests: usize) {
         self.node.state().failures = Some((requests, Failure::LoseReply));
     }
 
-    /// Removes all keys, counters and notes.
+    /// Removes all keys, fencing counters and notes, like Redis's `FLUSHALL`.
+    ///
+    /// Use this method to test how your code handles a lost lock.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlock_core::{Error, MemoryBackend, Redlock};
+    /// # async fn example(redlock: Redlock, node: MemoryBackend) -> Result<(), Error> {
+    /// // `node` is the lock manager's only node.
+    /// let ttl = Duration::from_secs(10);
+    /// let mut lock = redlock.lock("report", ttl).await?;
+    /// node.clear();
+    /// assert!(matches!(lock.extend(ttl).await, Err(Error::Lost(_))));
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn clear(&self) {
         self.node.change(|state| {
             state.keys.clear();
@@ -160,69 +250,107 @@ impl MemoryBackend {
         });
     }
 
-    /// Stores a value at a key, as another client could, for [`MAX_TTL`] at most.
+    /// Stores `value` in a key, overwriting any existing value. The TTL is capped at [`MAX_TTL`].
+    ///
+    /// Use this method to simulate another client that holds the lock.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlock_core::{Error, MemoryBackend, Redlock};
+    /// # async fn example(redlock: Redlock, node: MemoryBackend) -> Result<(), Error> {
+    /// // `node` is the lock manager's only node.
+    /// node.set("report", "another client", Duration::from_secs(60));
+    /// let result = redlock.try_lock("report", Duration::from_secs(10)).await;
+    /// assert!(matches!(result, Err(Error::Contended(_))));
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn set(&self, resource: impl Into<String>, value: impl Into<String>, ttl: Duration) {
         let expires = self.node.runtime.now() + ttl.min(MAX_TTL);
         self.node.change(|state| state.keys.put(&resource.into(), value.into(), expires));
     }
 
-    /// Removes a key, whatever its value.
+    /// Removes a key regardless of who holds it, which force-releases the lock on this server.
     pub fn remove(&self, resource: &str) {
         self.node.change(|state| state.keys.remove(resource));
     }
 
-    /// The value at a key that has not expired.
+    /// Returns the value of a key, or `None` if the key does not exist or has expired.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use redlock_core::{Error, MemoryBackend, Redlock};
+    /// # async fn example(redlock: Redlock, node: MemoryBackend) -> Result<(), Error> {
+    /// // `node` is the lock manager's only node.
+    /// let lock = redlock.lock("report", Duration::from_secs(10)).await?;
+    /// assert!(node.get("report").is_some());
+    /// lock.unlock().await?;
+    /// assert_eq!(node.get("report"), None);
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn get(&self, resource: &str) -> Option<String> {
         self.with_key(resource, |value, _| value.to_owned())
     }
 
-    /// The remaining TTL of a key.
+    /// Returns the remaining TTL of a key, or `None` if the key does not exist or has expired.
     #[must_use]
     pub fn ttl(&self, resource: &str) -> Option<Duration> {
         self.with_key(resource, |_, ttl| ttl)
     }
 
-    /// Passes the value and the remaining TTL of a key that has not expired to `look`, both of the same
-    /// instant, and returns its result; `None` when there is no such key.
+    /// Calls the closure `look` with a key's value and remaining TTL, and returns the closure's result.
+    ///
+    /// Unlike separate calls to [`get`](Self::get) and [`ttl`](Self::ttl), this method reads both at the same
+    /// instant. It returns `None` if the key does not exist or has expired.
     ///
     /// # Panics
     ///
-    /// Does not return, or panics, when `look` uses this node.
+    /// The closure runs while the server's internal mutex is locked. If the closure uses this server, the
+    /// call deadlocks or panics.
     pub fn with_key<T>(&self, resource: &str, look: impl FnOnce(&str, Duration) -> T) -> Option<T> {
         let now = self.node.runtime.now();
         self.node.state().keys.get(resource, now).map(|key| look(key.value(), key.expires() - now))
     }
 
-    /// The counter of a resource for [fencing tokens](crate::Lock::fence); `None` before its first fenced
-    /// grant, and when it has expired.
+    /// Returns the counter from which the server issues [fencing tokens](crate::Lock::fence) for a resource.
+    ///
+    /// Returns `None` if the resource has no counter yet, or if its counter has expired.
     #[must_use]
     pub fn counter(&self, resource: &str) -> Option<NonZeroU64> {
         let now = self.node.runtime.now();
         self.node.state().counters.get(resource, now).map(|counter| *counter.value())
     }
 
-    /// Sets the counter of a resource to any number, forever.
+    /// Sets the fencing counter of a resource to any value, even a lower one. The counter gets a TTL of
+    /// [`MAX_TTL`].
     pub fn set_counter(&self, resource: &str, counter: NonZeroU64) {
         let expires = self.node.runtime.now() + MAX_TTL;
         self.node.change(|state| state.counters.put(resource, counter, expires));
     }
 
-    /// Removes the counter of a resource, as a server may that loses data.
+    /// Removes the fencing counter of a resource, to simulate a server that has lost data.
     pub fn remove_counter(&self, resource: &str) {
         self.node.change(|state| state.counters.remove(resource));
     }
 
-    /// The [note](crate::Note) that is stored beside a key and has not expired, whoever holds the key by
-    /// now.
+    /// Returns the [note](crate::Note) stored for a key, or `None` if there is no note or it has expired.
+    ///
+    /// This method returns the note even if the client that wrote it no longer holds the key.
     #[must_use]
     pub fn note(&self, resource: &str) -> Option<String> {
         let now = self.node.runtime.now();
         self.node.state().notes.get(resource, now).map(|note| note.value().text.clone())
     }
 
-    /// How many [readers](crate::LockRequest::shared) share a key. The key itself holds the text `(shared)`
-    /// as long as there are any.
+    /// Returns the number of [readers](crate::LockRequest::shared) that hold a key.
+    ///
+    /// While a key has readers, its value is the text `(shared)`.
     #[must_use]
     pub fn readers(&self, resource: &str) -> usize {
         let now = self.node.runtime.now();
@@ -231,8 +359,9 @@ impl MemoryBackend {
         state.readers.get(resource).map_or(0, BTreeMap::len)
     }
 
-    /// How many requests have arrived so far, failed ones included, but not those of a
-    /// [`watch`](LockBackend::watch) or to [hold readers back](LockBackend::hold_back).
+    /// Returns the number of requests that the server has received, including requests that failed.
+    ///
+    /// The count excludes [`watch`](LockBackend::watch) and [`hold_back`](LockBackend::hold_back) requests.
     #[must_use]
     pub fn requests(&self) -> u64 {
         self.node.state().requests
@@ -387,12 +516,12 @@ impl LockBackend for MemoryBackend {
         self.name.as_deref()
     }
 
-    /// Its identity, and no risks.
+    /// Returns this server's unique ID, with settings that describe a safely configured primary.
     fn server(&self) -> Option<Arc<ServerInfo>> {
         Some(self.node.info.clone())
     }
 
-    /// Since it was last started after it was shut down; [`Duration::MAX`] if never.
+    /// Returns the time since the last restart, or [`Duration::MAX`] if the server has never been restarted.
     fn uptime(&self) -> Result<Duration, BackendError> {
         let now = self.node.runtime.now();
         let started = self.node.state().started;

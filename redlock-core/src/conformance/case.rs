@@ -127,8 +127,8 @@ impl<'k> Case<'k> {
         let end = step.map_or(last, |step| last.min(step + 1 + STEPS / 3));
         let shown = |position: usize| {
             let (asked, answered) = &log.steps[position];
-            let mark = if step == Some(position) && position + 1 < last { "  <- this one" } else { "" };
-            format!("{asked}: {}{mark}", answered.as_deref().unwrap_or("dropped"))
+            let mark = if step == Some(position) && position + 1 < last { "  <- the check failed here" } else { "" };
+            format!("{asked}: {}{mark}", answered.as_deref().unwrap_or("no reply (dropped or in flight)"))
         };
         let steps = (end.saturating_sub(STEPS)..end).map(shown).collect();
         Violation { clause, check: self.check, steps, expected: expected.into(), seen: seen.into() }
@@ -150,7 +150,7 @@ impl<'k> Case<'k> {
     /// Checks that the key is free: another client can take and release it.
     pub(super) async fn must_be_free(&self, name: &str) -> Result<(), Violation> {
         let stranger = self.holder();
-        let why = || format!(", as {} has to be free", self.shown(&name.into()));
+        let why = || format!(", because {} should be free", self.shown(&name.into()));
         stranger.acquire(name, LONG).await.must_as(AcquireReply::Granted, why)?;
         stranger.release(name).await.must(ReleaseReply::Removed)
     }
@@ -166,8 +166,8 @@ impl<'k> Case<'k> {
                 stranger.release(name).await.must(ReleaseReply::Removed)?;
                 if probe.answered < life.earliest {
                     let early = life.earliest - probe.answered;
-                    let expected = format!("{} is there for its whole TTL", self.shown(&name.into()));
-                    return Err(self.violation(expected, format!("free {early:?} before its time")));
+                    let expected = format!("{} exists until its TTL has passed", self.shown(&name.into()));
+                    return Err(self.violation(expected, format!("the key was free {early:?} too early")));
                 }
                 let unseen = life.earliest.saturating_duration_since(last_there);
                 return Ok(if unseen > life.ttl / UNSEEN_SHARE { TOO_SLOW } else { Verdict::Passed });
@@ -175,9 +175,9 @@ impl<'k> Case<'k> {
             probe.must(AcquireReply::Refused)?;
             if probe.asked > life.latest {
                 let late = probe.asked - life.latest;
-                let expected = format!("{} is free after its TTL", self.shown(&name.into()));
+                let expected = format!("{} expires when its TTL has passed", self.shown(&name.into()));
                 let seen =
-                    format!("still there, {late:?} longer than the {:?} of grace", life.ttl / LATE_SHARE);
+                    format!("the key still existed {late:?} after a grace period of {:?}", life.ttl / LATE_SHARE);
                 return Err(self.violation(expected, seen));
             }
             last_there = probe.asked;
@@ -197,7 +197,7 @@ impl<'k> Case<'k> {
                 return Ok(requests + 1);
             }
             if self.now() - start > RECOVERY {
-                let expected = format!("works again within {RECOVERY:?} after the node does");
+                let expected = format!("the backend works again within {RECOVERY:?} after the server is back");
                 return Err(self.violation_of(Clause::BoundedByTimeout, expected, seen.outcome()));
             }
             self.sleep(Duration::from_millis(50)).await;
@@ -298,7 +298,7 @@ impl<'k> Holder<'k> {
         self.case.claim(&resources, &self.token, self.shared);
         let request = Acquire::new(&resources, &self.token, ttl, self.timeout);
         let request = Acquire { shared: self.shared, ..request };
-        self.ask(&format!("{}acquires for {ttl:?}", self.role()), &resources, self.backend.acquire(request))
+        self.ask(&format!("sends acquire ({}TTL {ttl:?}) for", self.role()), &resources, self.backend.acquire(request))
             .await
     }
 
@@ -310,7 +310,7 @@ impl<'k> Holder<'k> {
         let resources = names.into();
         let request = Extend::new(&resources, &self.token, ttl, self.timeout);
         let request = Extend { shared: self.shared, ..request };
-        self.ask(&format!("extends by {ttl:?}"), &resources, self.backend.extend(request)).await
+        self.ask(&format!("sends extend (TTL {ttl:?}) for"), &resources, self.backend.extend(request)).await
     }
 
     pub(super) async fn shorten(
@@ -321,7 +321,7 @@ impl<'k> Holder<'k> {
         let resources = names.into();
         let request = Shorten::new(&resources, &self.token, ttl, self.timeout);
         let request = Shorten { shared: self.shared, ..request };
-        self.ask(&format!("shortens to {ttl:?}"), &resources, self.backend.shorten(request)).await
+        self.ask(&format!("sends shorten (TTL {ttl:?}) for"), &resources, self.backend.shorten(request)).await
     }
 
     /// Replaces the token of another holder with this one.
@@ -335,44 +335,44 @@ impl<'k> Holder<'k> {
         self.case.claim(&resources, &self.token, self.shared);
         let request = Replace::new(&resources, &old.token, &self.token, ttl, self.timeout);
         let request = Replace { shared: self.shared, ..request };
-        let verb = format!("replaces {} for {ttl:?}", old.letter);
+        let verb = format!("sends replace (from {}'s token, TTL {ttl:?}) for", old.letter);
         self.ask(&verb, &resources, self.backend.replace(request)).await
     }
 
     pub(super) async fn release(&self, names: impl Into<Resources> + Send) -> Seen<'k, ReleaseReply> {
         let resources = names.into();
         let request = Release { shared: self.shared, ..Release::new(&resources, &self.token, self.timeout) };
-        self.ask("releases", &resources, self.backend.release(request)).await
+        self.ask("sends release for", &resources, self.backend.release(request)).await
     }
 
     pub(super) async fn hold_back(&self, names: impl Into<Resources> + Send, ttl: Duration) -> Seen<'k, ()> {
         let resources = names.into();
         let request = HoldBack::new(&resources, ttl, self.timeout);
-        let verb = format!("holds new readers back for {ttl:?} at");
+        let verb = format!("sends hold_back (TTL {ttl:?}) for");
         self.ask(&verb, &resources, self.backend.hold_back(request)).await
     }
 
     fn role(&self) -> &'static str {
-        if self.shared { "reads: " } else { "" }
+        if self.shared { "shared, " } else { "" }
     }
 
     pub(super) async fn inspect(&self, names: impl Into<Resources> + Send) -> Seen<'k, Vec<KeyState>> {
         let resources = names.into();
         let request = Inspect::new(&resources, self.timeout);
-        self.ask("inspects", &resources, self.backend.inspect(request)).await
+        self.ask("sends inspect for", &resources, self.backend.inspect(request)).await
     }
 
     pub(super) async fn watch(&self, names: impl Into<Resources> + Send) -> Seen<'k, ()> {
         let resources = names.into();
         let request = Watch::new(&resources, self.timeout);
         let request = Watch { eager: self.eager, shared: self.shared, ..request };
-        self.ask("watches", &resources, self.backend.watch(request)).await
+        self.ask("sends watch for", &resources, self.backend.watch(request)).await
     }
 
     /// Checks that this holder has the keys. An extension by the shortest TTL changes nothing.
     pub(super) async fn must_hold(&self, names: impl Into<Resources> + Send) -> Result<(), Violation> {
         let names = names.into();
-        let why = || format!(", as {} has to hold {}", self.letter, self.case.shown(&names));
+        let why = || format!(", because {} should hold {}", self.letter, self.case.shown(&names));
         self.extend(names.clone(), Duration::from_millis(1)).await.must_as(AcquireReply::Granted, why)
     }
 

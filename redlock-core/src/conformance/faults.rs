@@ -35,7 +35,7 @@ pub(super) async fn a_request_is_one_command(case: Case<'_>) -> Outcome {
         a.release(names).await.must(ReleaseReply::Removed)?;
         let Some(mut after) = commands(&case).await else { return Ok(NOT_COUNTED) };
         if after - before != 7 {
-            let expected = "7 requests are 7 commands";
+            let expected = "7 commands for 7 requests";
             return Err(case.violation(expected, format!("{} commands", after - before)));
         }
         if case.suite.backend.can_annotate() {
@@ -43,7 +43,7 @@ pub(super) async fn a_request_is_one_command(case: Case<'_>) -> Outcome {
             a.annotate(names, None).await.must(())?;
             let Some(noted) = commands(&case).await else { return Ok(NOT_COUNTED) };
             if noted - after != 2 {
-                let expected = "2 requests about notes are 2 commands";
+                let expected = "2 commands for 2 `annotate` requests";
                 return Err(case.violation(expected, format!("{} commands", noted - after)));
             }
             after = noted;
@@ -55,7 +55,7 @@ pub(super) async fn a_request_is_one_command(case: Case<'_>) -> Outcome {
             reader.release(names).await.must(ReleaseReply::Removed)?;
             let Some(shared) = commands(&case).await else { return Ok(NOT_COUNTED) };
             if shared - after != 3 {
-                let expected = "3 requests of a reader are 3 commands";
+                let expected = "3 commands for 3 requests on a shared lock";
                 return Err(case.violation(expected, format!("{} commands", shared - after)));
             }
             after = shared;
@@ -70,7 +70,7 @@ pub(super) async fn a_request_is_one_command(case: Case<'_>) -> Outcome {
         a.release(names).await.must(ReleaseReply::Removed)?;
         let Some(fenced) = commands(&case).await else { return Ok(NOT_COUNTED) };
         if fenced - after != 5 {
-            let expected = "5 fenced requests are 5 commands";
+            let expected = "5 commands for 5 requests on a fenced lock";
             return Err(case.violation(expected, format!("{} commands", fenced - after)));
         }
     }
@@ -249,7 +249,7 @@ fn in_class<T: Debug>(
     match seen.ended()? {
         Err(error) if !kinds.contains(&error.kind()) => {
             let kinds: Vec<_> = kinds.iter().map(ToString::to_string).collect();
-            let expected = format!("an error of class {}", kinds.join(" or "));
+            let expected = format!("an error of kind {}", kinds.join(" or "));
             Err(case.violation_of(Clause::ClassifiedErrors, expected, seen.outcome()))
         }
         _ => Ok(()),
@@ -259,13 +259,13 @@ fn in_class<T: Debug>(
 /// Checks that the request got no reply.
 fn silent<T: Debug>(case: &Case<'_>, seen: &Seen<'_, T>) -> Result<(), Violation> {
     in_class(case, seen, NO_ANSWER)?;
-    unanswered(case, seen, "no reply from a node that is stopped")
+    unanswered(case, seen, "an error, because a paused server cannot reply")
 }
 
 /// Checks that the request got no reply, or failed for now.
 fn failed<T: Debug>(case: &Case<'_>, seen: &Seen<'_, T>) -> Result<(), Violation> {
     in_class(case, seen, &[BackendErrorKind::Indeterminate, BackendErrorKind::Transient])?;
-    unanswered(case, seen, "no reply from a node that is down")
+    unanswered(case, seen, "an error, because the server is down")
 }
 
 fn unanswered<T: Debug>(case: &Case<'_>, seen: &Seen<'_, T>, expected: &str) -> Result<(), Violation> {
@@ -282,25 +282,25 @@ async fn commands(case: &Case<'_>) -> Option<u64> {
 async fn stopped<'k>(case: &Case<'k>) -> Option<&'k dyn NodeControl> {
     let node = case.suite.node?;
     let stopped = node.stop().await == FaultOutcome::Done;
-    case.note("the node is stopped");
+    case.note("the suite pauses the server");
     stopped.then_some(node)
 }
 
 async fn resume(case: &Case<'_>, node: &dyn NodeControl) {
     node.resume().await;
-    case.note("the node continues");
+    case.note("the suite resumes the server");
 }
 
 async fn down<'k>(case: &Case<'k>) -> Option<&'k dyn NodeControl> {
     let node = case.suite.node?;
     let down = node.shut_down().await == FaultOutcome::Done;
-    case.note("the node is shut down");
+    case.note("the suite shuts the server down");
     down.then_some(node)
 }
 
 async fn start(case: &Case<'_>, node: &dyn NodeControl) {
     node.start().await;
-    case.note("the node is started");
+    case.note("the suite starts the server");
 }
 
 const NOT_COUNTED: Verdict = Verdict::Skipped("no node that counts its commands was given");

@@ -6,54 +6,93 @@ use async_trait::async_trait;
 
 use crate::memory::MemoryBackend;
 
-/// The node behind a backend, as a test controls it from outside. Every ability is optional; the checks that
-/// need a missing one are skipped, with the reason.
+/// Lets the conformance suite inject faults into the server behind a backend.
 ///
-/// A method may block its thread, and returns when the fault has happened.
+/// Implement this trait for the server that your test starts, and pass it to
+/// [`Suite::node`](super::Suite::node). Every method is optional. The suite skips the checks that need a
+/// method you have not implemented, and reports why.
+///
+/// A method must return only after the fault has taken effect. It may block its thread until then.
+///
+/// # Examples
+///
+/// This implementation pauses and resumes a server process with signals:
+///
+/// ```
+/// use std::process::Command;
+/// use redlock_core::{async_trait, conformance::{FaultOutcome, NodeControl}};
+///
+/// #[derive(Debug)]
+/// struct ServerProcess {
+///     pid: String,
+/// }
+///
+/// #[async_trait]
+/// impl NodeControl for ServerProcess {
+///     async fn stop(&self) -> FaultOutcome {
+///         Command::new("kill").arg("-STOP").arg(&self.pid).status().unwrap();
+///         FaultOutcome::Done
+///     }
+///
+///     async fn resume(&self) {
+///         Command::new("kill").arg("-CONT").arg(&self.pid).status().unwrap();
+///     }
+/// }
+/// ```
 #[async_trait]
 pub trait NodeControl: fmt::Debug + Send + Sync {
-    /// The number of requests that the node has run so far: those of the backend alone, failed ones included.
-    /// It may restart at zero after [`NodeControl::start`]. The default is `None`: the node does not count.
+    /// Returns how many of the backend's requests the server has run so far, including requests that failed.
     ///
-    /// The totals of Redis also have what scripts run. With [`Dialect::scripts`](crate::redis::Dialect::scripts)
-    /// each request is an `EVAL`, so `cmdstat_eval` of `INFO commandstats` is their number, without a
-    /// [`ServerProbe`](crate::redis::ServerProbe), which asks by an `EVAL`, too.
+    /// The count may restart at zero after [`NodeControl::start`]. The default returns `None`, which means
+    /// that the server cannot count requests.
+    ///
+    /// Do not use Redis's total command count, because it includes the commands that scripts run. With
+    /// [`Dialect::scripts`](crate::redis::Dialect::scripts), each request is one `EVAL`, so you can return
+    /// the number of calls that `INFO commandstats` lists under `cmdstat_eval`. That number is too high if
+    /// the backend uses a [`ServerProbe`](crate::redis::ServerProbe), because the probe also sends `EVAL`.
     async fn commands(&self) -> Option<u64> {
         None
     }
 
-    /// Stops the node as SIGSTOP does: connections stay, requests wait.
+    /// Pauses the server, as SIGSTOP does: connections remain open, but requests receive no reply.
+    ///
+    /// The default returns [`FaultOutcome::NotPossible`].
     async fn stop(&self) -> FaultOutcome {
         FaultOutcome::NotPossible
     }
 
-    /// Lets a stopped node continue, with the requests that waited.
+    /// Resumes a paused server, which then runs the requests that arrived during the pause.
     async fn resume(&self) {}
 
-    /// Ends the node: connections break, and new ones are refused.
+    /// Shuts the server down, so that existing connections break and new connections are refused.
     ///
-    /// After [`start`](Self::start), the backend has to work again within [`RECOVERY`](super::RECOVERY). Do
-    /// not implement this for a backend that stays broken by design, such as one over a single connection.
+    /// After [`start`](Self::start), the backend must work again within [`RECOVERY`](super::RECOVERY). Do not
+    /// implement this method if your backend is not meant to reconnect, for example because it wraps a single
+    /// connection. The default returns [`FaultOutcome::NotPossible`].
     async fn shut_down(&self) -> FaultOutcome {
         FaultOutcome::NotPossible
     }
 
-    /// Starts a node that was shut down, with or without its keys, and returns when it serves requests.
+    /// Starts a server that was shut down, and returns once it accepts requests.
+    ///
+    /// The server may start with or without its previous keys.
     async fn start(&self) {}
 
-    /// Restarts the node without its keys, and returns when it serves requests. As with
-    /// [`shut_down`](Self::shut_down), the backend has to work again soon.
+    /// Restarts the server without its keys, and returns once it accepts requests.
+    ///
+    /// The backend must then work again within [`RECOVERY`](super::RECOVERY). The default returns
+    /// [`FaultOutcome::NotPossible`].
     async fn restart_empty(&self) -> FaultOutcome {
         FaultOutcome::NotPossible
     }
 }
 
-/// Whether a fault was injected.
+/// Tells the suite whether a [`NodeControl`] method injected the requested fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultOutcome {
-    /// It was injected.
+    /// The fault has taken effect.
     Done,
-    /// The test cannot inject it.
+    /// The test cannot inject this fault, so the suite skips the checks that need it.
     NotPossible,
 }
 

@@ -20,7 +20,7 @@ pub(super) async fn a_note_is_shown_while_its_token_holds_the_key(case: Case<'_>
     }
     let plain = a.inspect(&key).await;
     if plain.outcome().contains("second") {
-        return Err(case.violation("no note, as none was requested", plain.outcome()));
+        return Err(case.violation("no note, because the request did not ask for notes", plain.outcome()));
     }
     a.release(&key).await.must(ReleaseReply::Removed)?;
     a.must_note(&key, &[None]).await?;

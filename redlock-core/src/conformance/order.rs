@@ -64,7 +64,7 @@ pub(super) async fn a_request_that_was_never_polled_does_nothing(case: Case<'_>)
     drop(backend.acquire(Acquire::new(&free, &a.token, LONG, timeout)));
     drop(backend.extend(Extend::new(&held, &b.token, LONG, timeout)));
     drop(backend.release(Release::new(&held, &b.token, timeout)));
-    case.note("A acquires \"free\" and B releases \"held\", dropped before the first poll");
+    case.note("A's acquire of \"free\" and B's extend and release of \"held\" are dropped unpolled");
     case.sleep(SETTLE).await;
     b.must_hold(held).await?;
     case.must_be_free(&case.name("free")).await?;
@@ -79,7 +79,7 @@ pub(super) async fn a_release_removes_what_a_dropped_acquire_left(case: Case<'_>
         if round % 2 == 1 {
             begin_and_drop(Box::pin(a.extend(key, LONG))).await;
         }
-        a.release(key).await.ended()?.map_err(|error| case.violation("an answer", error.to_string()))?;
+        a.release(key).await.ended()?.map_err(|error| case.violation("a reply", error.to_string()))?;
         b.acquire(key, LONG).await.must(AcquireReply::Granted)?;
         b.must_hold(key).await?;
         b.release(key).await.must(ReleaseReply::Removed)?;

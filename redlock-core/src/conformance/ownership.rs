@@ -117,7 +117,7 @@ pub(super) async fn the_shortest_and_the_longest_ttl_are_kept(case: Case<'_>) ->
         && let [KeyState::Held { remaining, .. }] = &states[..]
         && remaining.is_none_or(|left| left < MAX_TTL - LONG || left > MAX_TTL)
     {
-        return Err(case.violation(format!("about {MAX_TTL:?} left"), format!("{remaining:?}")));
+        return Err(case.violation(format!("a remaining TTL of about {MAX_TTL:?}"), format!("{remaining:?}")));
     }
     a.release(&long).await.must(ReleaseReply::Removed)?;
     Ok(Verdict::Passed)
@@ -157,7 +157,7 @@ pub(super) async fn another_instance_knows_the_server_by_the_same_identity(case:
     holder.through(second).acquire(&key, LONG).await.must(AcquireReply::Granted)?;
     let other = identity(second);
     if id != other {
-        return Err(case.violation(format!("the identity {id:?}"), format!("{other:?}")));
+        return Err(case.violation(format!("the second instance also reports the server ID {id:?}"), format!("{other:?}")));
     }
     Ok(Verdict::Passed)
 }
@@ -176,7 +176,7 @@ pub(super) async fn an_inspection_reports_the_keys(case: Case<'_>) -> Outcome {
         Err(_) => {
             return Err(case.violation_of(
                 Clause::ClassifiedErrors,
-                "the state of each key, or Rejected",
+                "the state of each key, or a Rejected error if `inspect` is not supported",
                 seen.outcome(),
             ));
         }
@@ -193,7 +193,7 @@ pub(super) async fn an_inspection_reports_the_keys(case: Case<'_>) -> Outcome {
         && shows(states.last(), b.token.as_str(), 2 * LONG);
     if !right {
         let expected = format!(
-            "{}… for up to {LONG:?}, free, {}… for up to {:?}",
+            "a key held by {}… for up to {LONG:?}, a free key, and a key held by {}… for up to {:?}",
             &a.token.as_str()[..8],
             &b.token.as_str()[..8],
             2 * LONG
@@ -231,8 +231,8 @@ pub(super) async fn first_wins<'k>(
         }
     }
     if winners != [0] {
-        let expected = format!("number 0 of {} wins", contenders.len());
-        return Err(case.violation(expected, format!("numbers {winners:?} do")));
+        let expected = format!("of {} clients, only the first (index 0) acquires the lock", contenders.len());
+        return Err(case.violation(expected, format!("the clients at indexes {winners:?} acquired it")));
     }
     contenders[0].must_hold(names(0)).await
 }

@@ -18,7 +18,32 @@ use super::{
 };
 use crate::{backend::LockBackend, runtime::Runtime};
 
-/// A backend to check, and how.
+/// A configurable run of the conformance checks against one backend.
+///
+/// Use a `Suite` instead of [`check`](super::check) to include the checks that inject faults, or to adjust
+/// the timing for a slow server.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use redlock_core::{MemoryBackend, TokioRuntime, conformance::{Suite, Violations}};
+///
+/// # async fn example() -> Result<(), Violations> {
+/// let runtime = TokioRuntime::current();
+/// let backend = MemoryBackend::new(runtime.clone());
+/// let second = backend.clone();
+///
+/// // `MemoryBackend` implements `NodeControl` itself. For a real server, pass your own implementation.
+/// let suite = Suite::new(&backend, &runtime)
+///     .node(&backend)
+///     .second(&second)
+///     .timeout(Duration::from_secs(30));
+/// let passed = suite.check().await?;
+/// assert!(passed.skipped().is_empty(), "{passed}");
+/// # Ok(())
+/// # }
+/// ```
 pub struct Suite<'a> {
     pub(super) backend: &'a dyn LockBackend,
     pub(super) runtime: &'a dyn Runtime,
@@ -32,7 +57,7 @@ pub struct Suite<'a> {
 }
 
 impl<'a> Suite<'a> {
-    /// A suite for a backend with the default settings.
+    /// Creates a suite for `backend` with the default settings. The suite uses `runtime` for its timers.
     #[must_use]
     pub fn new(backend: &'a dyn LockBackend, runtime: &'a dyn Runtime) -> Self {
         Self {
@@ -49,62 +74,78 @@ impl<'a> Suite<'a> {
         }
     }
 
-    /// The node behind the backend, for the checks that inject faults. The default is none.
+    /// Gives the suite control of the backend's server, so that it can inject faults and count commands.
+    ///
+    /// By default, the suite skips the checks that need this control.
     #[must_use]
     pub fn node(mut self, node: &'a dyn NodeControl) -> Self {
         self.node = Some(node);
         self
     }
 
-    /// Another instance of the backend, with a connection of its own, for the same node. The default is none.
+    /// Sets a second instance of the backend, which must have its own connection to the same server.
+    ///
+    /// By default, the suite skips the checks that compare two instances.
     #[must_use]
     pub fn second(mut self, backend: &'a dyn LockBackend) -> Self {
         self.second = Some(backend);
         self
     }
 
-    /// How much later than its timeout a request may end. The default is [`DEFAULT_SLACK`].
+    /// Sets how long a request may overrun its timeout before the suite reports a violation.
+    ///
+    /// The default is [`DEFAULT_SLACK`].
     #[must_use]
     pub fn slack(mut self, slack: Duration) -> Self {
         self.slack = slack;
         self
     }
 
-    /// The timeout of requests to a healthy node. The default is [`DEFAULT_TIMEOUT`].
+    /// Sets the timeout for requests to a healthy server. The default is [`DEFAULT_TIMEOUT`].
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// The TTL of keys whose expiry is watched, at least 20 ms. The default is [`DEFAULT_TTL`]. Set a longer
-    /// one for a node that removes its keys late: a key may live too long by one [`LATE_SHARE`]th of its TTL.
-    /// On a busy machine the suite uses up to 16 times as much.
+    /// Sets the TTL of the keys that the suite uses to test expiry. The default is [`DEFAULT_TTL`].
+    ///
+    /// A key may outlive its TTL by 25% (see [`LATE_SHARE`]), so set a longer TTL if your server is slow to
+    /// remove expired keys. Values below 20 ms are raised to 20 ms.
+    ///
+    /// If the machine is too busy for a check to reach a result, the suite repeats the check with twice the
+    /// TTL, up to 16 times the value that you set.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl.max(Duration::from_millis(20));
         self
     }
 
-    /// The part of names and tokens that distinguishes this run from others. The default is random; set it to
-    /// make every run use the same ones, in a simulation for example. Use each only once in ten minutes on a
-    /// node with fencing tokens, whose counters remain.
+    /// Sets the run ID, which the suite includes in its key names and tokens to keep runs apart.
+    ///
+    /// The default is random. Set a fixed ID if you need reproducible names and tokens, for example in a
+    /// simulation. If the backend supports fencing tokens, do not reuse an ID on the same server within ten
+    /// minutes, because the previous run's counters still exist.
     #[must_use]
     pub fn run(mut self, run: u64) -> Self {
         self.run = run;
         self
     }
 
-    /// Runs all checks: eight at a time, and those that need the node to themselves one after the other.
+    /// Runs all checks, and returns a report of which checks passed and which were skipped.
+    ///
+    /// Most checks run concurrently, eight at a time. The checks that need exclusive use of the server then
+    /// run one by one. See [`Suite`] for an example.
     ///
     /// # Errors
     ///
-    /// [`Violations`]: how the backend broke its contract. When it cannot even take and release one key,
-    /// there is only this violation.
+    /// Returns [`Violations`] if the backend breaks the contract. If the backend cannot even acquire and
+    /// release one key, the suite reports that violation and runs no further checks.
     ///
     /// # Cancellation
     ///
-    /// Dropping the future leaves keys behind, and the node as it is at that moment.
+    /// If you drop the future, the suite does not clean up. Its keys remain until they expire, and the server
+    /// may remain paused or shut down.
     pub async fn check(&self) -> Result<Passed, Violations> {
         let mut outcomes = vec![TOGETHER[0].1(self).await];
         // A backend knows its server after the first grant, and may forget it when a later check restarts the node.
@@ -192,8 +233,8 @@ fn missing_protections(backend: &dyn LockBackend, has_identity: bool, has_uptime
     }
     if !backend.can_shorten() {
         missing.push(
-            "A punctual `min_hold`: `can_shorten()` returns false, so a lock can outlast its minimum by up to a \
-             TTL.",
+            "An exact `min_hold`: `can_shorten()` returns false, so a released lock can remain held for up \
+             to one TTL longer than `min_hold`.",
         );
     }
     missing
@@ -207,15 +248,17 @@ fn type_of(backend: &dyn LockBackend) -> String {
     text
 }
 
-/// How much later than its timeout a request may end, by default. It is long, for machines that are busy.
+/// The default for [`Suite::slack`]: how long a request may overrun its timeout.
+///
+/// The value is generous so that correct backends also pass on busy machines.
 pub const DEFAULT_SLACK: Duration = Duration::from_secs(2);
-/// The timeout of requests to a healthy node, by default.
+/// The default for [`Suite::timeout`]: the timeout for requests to a healthy server.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The TTL of keys whose expiry is watched, by default.
+/// The default for [`Suite::ttl`]: the TTL of the keys that the suite uses to test expiry.
 pub const DEFAULT_TTL: Duration = Duration::from_millis(200);
-/// The divisor of the TTL by which a key may live too long: a quarter of it.
+/// The tolerance for late expiry: a key may outlive its TTL by `ttl / LATE_SHARE`, which is 25%.
 pub const LATE_SHARE: u32 = 4;
-/// How long a backend may take to work again after its node does.
+/// How long a backend may take to work again after its server has resumed or restarted.
 pub const RECOVERY: Duration = Duration::from_secs(10);
 
 /// Most checks only wait for a key to expire.

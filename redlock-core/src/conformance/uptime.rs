@@ -19,11 +19,11 @@ pub(super) async fn an_uptime_grows_no_faster_than_time(case: Case<'_>) -> Outco
     case.sleep(case.ttl).await;
     a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
     let Some(after) = uptime(&case)? else {
-        return Err(case.violation(format!("{before:?} and more"), "an uptime that is not known"));
+        return Err(case.violation(format!("an uptime of at least {before:?}"), "`uptime` returned a Rejected error"));
     };
     let most = before.saturating_add(case.now() - start);
     if after > most {
-        return Err(case.violation(format!("at most {most:?} after {before:?}"), format!("{after:?}")));
+        return Err(case.violation(format!("an uptime of at most {most:?}, because it was {before:?} earlier"), format!("{after:?}")));
     }
     Ok(Verdict::Passed)
 }
@@ -41,7 +41,7 @@ pub(super) async fn a_restart_begins_a_new_uptime(case: Case<'_>) -> Outcome {
     if node.restart_empty().await == FaultOutcome::NotPossible {
         return Ok(NOT_RESTARTED);
     }
-    case.note("the node restarts without its keys");
+    case.note("the suite restarts the server without its keys");
     case.recovered().await?;
     // It may not be known with the very first reply.
     while case.suite.backend.uptime().is_err() && case.now() - restarted < RECOVERY {
@@ -49,7 +49,7 @@ pub(super) async fn a_restart_begins_a_new_uptime(case: Case<'_>) -> Outcome {
     }
     let (uptime, most) = (uptime(&case)?, case.now() - restarted);
     if uptime.is_none_or(|uptime| uptime > most) {
-        return Err(case.violation(format!("at most {most:?}"), format!("{uptime:?}")));
+        return Err(case.violation(format!("an uptime of at most {most:?}, the time since the restart"), format!("{uptime:?}")));
     }
     Ok(Verdict::Passed)
 }
@@ -60,7 +60,7 @@ fn uptime(case: &Case<'_>) -> Result<Option<Duration>, Violation> {
         Ok(uptime) => Ok(Some(uptime)),
         Err(error) if error.kind() == BackendErrorKind::Rejected => Ok(None),
         Err(error) => {
-            let expected = "an uptime after a grant, or Rejected";
+            let expected = "an uptime after a granted request, or a Rejected error if it is not supported";
             Err(case.violation_of(Clause::ClassifiedErrors, expected, error.to_string()))
         }
     }

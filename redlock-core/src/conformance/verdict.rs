@@ -2,50 +2,50 @@
 
 use std::{collections::BTreeMap, error::Error, fmt};
 
-/// A clause of the contract of [`LockBackend`](crate::LockBackend).
+/// A numbered clause of the contract that the documentation of [`LockBackend`](crate::LockBackend) defines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Clause {
-    /// 1: a key is held by a token.
+    /// Clause 1: a key belongs to the token that it holds, and only that token can extend or release it.
     HeldByToken = 1,
-    /// 2: all or nothing.
+    /// Clause 2: a request for several keys is atomic.
     AllOrNothing,
-    /// 3: idempotent in the token.
+    /// Clause 3: repeating a request with the same token is harmless.
     Idempotent,
-    /// 4: extend never shortens.
+    /// Clause 4: extending a key never makes it expire sooner.
     ExtendNeverShortens,
-    /// 5: in order.
+    /// Clause 5: requests for the same key take effect in the order in which they were first polled.
     InOrder,
-    /// 6: one round trip, at most once.
+    /// Clause 6: each request is a single command, which is sent at most once.
     OneRoundTrip,
-    /// 7: bounded by the timeout.
+    /// Clause 7: a request ends by its timeout, and nothing is sent afterwards.
     BoundedByTimeout,
-    /// 8: classified errors.
+    /// Clause 8: an error's kind says whether the request may have run, and whether a retry can help.
     ClassifiedErrors,
-    /// 9: one identity.
+    /// Clause 9: a server has the same unique ID on every connection.
     OneIdentity,
-    /// 10: a watch waits, and misses nothing.
+    /// Clause 10: a watch waits while its keys are held, and completes when they become free.
     WatchMissesNothing,
-    /// 11: counters only grow.
+    /// Clause 11: a fencing counter outlives its key and never decreases.
     CountersOnlyGrow,
-    /// 12: an uptime is never too long.
+    /// Clause 12: a backend never overstates its server's uptime.
     UptimeNeverTooLong,
-    /// 13: a note changes no lock.
+    /// Clause 13: a note never affects a lock.
     NoteChangesNoLock = 13,
-    /// 14: readers keep writers out, and no other reader.
+    /// Clause 14: readers exclude writers, but not other readers.
     ReadersShare = 14,
-    /// 15: shortening is never early.
+    /// Clause 15: shortening a key never makes it expire before the requested time.
     ShorteningIsNeverEarly = 15,
 }
 
 impl Clause {
-    /// The number in the contract.
+    /// Returns the clause's number in the contract.
     #[must_use]
     pub fn number(self) -> u8 {
         self as u8
     }
 
-    /// The title in the contract.
+    /// Returns a short label for the clause, such as `"in order"`.
     #[must_use]
     pub fn title(self) -> &'static str {
         match self {
@@ -67,80 +67,92 @@ impl Clause {
         }
     }
 
-    /// The clause in short, with what often breaks it.
+    /// Returns a summary of what the clause requires. Some summaries also name a common cause of violations.
     #[must_use]
     pub fn rule(self) -> &'static str {
         match self {
             Self::HeldByToken => {
-                "a key is free, or holds one token until its TTL has passed; only that token extends or \
-                 releases it"
+                "A key is either free or holds one token until its TTL expires. Only a request with that \
+                 token may extend or release the key."
             }
             Self::AllOrNothing => {
-                "a request for several keys changes all of them or none, at one instant; a release removes \
-                 those that hold the token"
+                "A request for several keys must change all of them or none, atomically. The exception is a \
+                 release, which must remove every key that holds the token."
             }
             Self::Idempotent => {
-                "a second acquire with the token is granted again, and the keys live neither longer nor \
-                 shorter for it"
+                "Repeating an acquire with the same token must succeed, and must not change when the keys \
+                 expire."
             }
-            Self::ExtendNeverShortens => "keys live until the TTL from now, or longer if they did before",
+            Self::ExtendNeverShortens => {
+                "An extension must make each key expire after the requested TTL, counted from now. A key \
+                 that would expire later than that must keep its expiry time."
+            }
             Self::InOrder => {
-                "requests for one key take effect in the order of their first polls, also behind one that \
-                 was dropped; several connections do not keep it, nor does a wait before the command is \
-                 queued"
+                "Requests for the same key must take effect in the order in which they were first polled, \
+                 even if an earlier request was dropped. Check whether the backend uses several \
+                 connections, or awaits something before it queues the command."
             }
             Self::OneRoundTrip => {
-                "a request is one command, sent at most once; a client library may resend by default"
+                "Each request must be a single command, sent at most once. Check whether the client library \
+                 resends commands by default."
             }
             Self::BoundedByTimeout => {
-                "a request ends at its timeout, waits for a reply until then, and sends nothing later; a \
-                 queue has to drop what was given up"
+                "A request must wait for its reply until the timeout, and then end without sending anything \
+                 more. If the backend has a queue, it must discard requests that timed out or were dropped."
             }
             Self::ClassifiedErrors => {
-                "a request that may have run is indeterminate; one that has changed nothing is transient if \
-                 a retry may help, else rejected"
+                "An error must be Indeterminate if the request may have run. If the request changed \
+                 nothing, the error must be Transient when a retry may help, and Rejected otherwise."
             }
-            Self::OneIdentity => "a server has one id over every connection, and no two servers share one",
+            Self::OneIdentity => {
+                "A server must have the same ID on every connection, and different servers must have \
+                 different IDs."
+            }
             Self::WatchMissesNothing => {
-                "a watch ends once its keys are free, or have become free since its first poll, and not \
-                 before"
+                "A watch must complete if its keys are free, or become free at any time after its first \
+                 poll. It must keep waiting while they are held."
             }
             Self::CountersOnlyGrow => {
-                "a counter outlives its key, and only a grant or a raise changes it, to a higher number"
+                "A fencing counter must outlive its key. Only `acquire_fenced` and `raise` may change the \
+                 counter, and they must never decrease it."
             }
-            Self::UptimeNeverTooLong => "after a grant, its server has been running for the uptime at least",
+            Self::UptimeNeverTooLong => {
+                "After a server has granted a request, `uptime` must not exceed the time for which that \
+                 server has been running."
+            }
             Self::NoteChangesNoLock => {
-                "a note changes no key and decides no request; it is shown only while its token holds the key"
+                "A note must not change a key or affect any other request. It must be visible only while \
+                 its writer's token holds the key."
             }
             Self::ReadersShare => {
-                "readers hold a key together, each until its own TTL has passed; for everybody else it is held \
-                 until the last of them is out"
+                "Several readers may hold a key together, each with its own TTL. Writers must be refused \
+                 until every reader has released the key or reached the end of its TTL."
             }
             Self::ShorteningIsNeverEarly => {
-                "a key that holds the token expires after the requested TTL, unless it expires sooner anyway; \
-                 other holders and other readers are not affected"
+                "`shorten` must make each key that holds the token expire after the requested TTL, unless \
+                 the key would expire sooner anyway. It must not affect other holders or other readers."
             }
         }
     }
 }
 
-/// `clause 5 (in order)`
+/// Formats the clause as its number and title, for example `clause 5 (in order)`.
 impl fmt::Display for Clause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "clause {} ({})", self.number(), self.title())
     }
 }
 
-/// The result of one check: a [`Violation`] when the backend breaks the contract.
+/// The result of one check: a [`Violation`] if the backend broke the contract, and a [`Verdict`] otherwise.
 pub type Outcome = Result<Verdict, Violation>;
 
 /// The result of a check that found no violation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {
-    /// The backend keeps this part of the contract.
+    /// The backend behaved as the contract requires.
     Passed,
-    /// The check did not run, for this reason.
+    /// The check did not run, or could not reach a result. The string gives the reason.
     Skipped(&'static str),
 }
 
@@ -151,8 +163,10 @@ impl Verdict {
     }
 }
 
-/// How a backend broke its contract. Its text has the clause, the check, the requests and replies until then,
-/// the expected result, the actual one, and the clause's [rule](Clause::rule).
+/// A description of how a backend broke its contract in one check.
+///
+/// Printing a violation shows the clause, the name of the check, and the requests and replies that led to the
+/// failure. It then shows the expected result, the actual result and the clause's [rule](Clause::rule).
 #[derive(Clone, Debug)]
 pub struct Violation {
     pub(super) clause: Clause,
@@ -163,32 +177,36 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// The clause that it breaks.
+    /// Returns the clause that the backend broke.
     #[must_use]
     pub fn clause(&self) -> Clause {
         self.clause
     }
 
-    /// The check that found it: the name of a function of [this module](super).
+    /// Returns the name of the check that failed.
+    ///
+    /// To run that check alone, call the function with the same name in the [`conformance`](super) module.
     #[must_use]
     pub fn check(&self) -> &'static str {
         self.check
     }
 
-    /// The steps until then, with their replies. The holders are A, B, C and so on. A step that is not the
-    /// last is marked when its reply is the wrong one.
+    /// Returns the requests and injected faults around the failure, oldest first, each with its result.
+    ///
+    /// The steps name the clients A, B, C and so on. If the request with the wrong reply is not the last
+    /// step, a marker points to it.
     #[must_use]
     pub fn steps(&self) -> &[String] {
         &self.steps
     }
 
-    /// The expected result.
+    /// Returns a description of the result that the contract requires.
     #[must_use]
     pub fn expected(&self) -> &str {
         &self.expected
     }
 
-    /// The actual result.
+    /// Returns a description of what the backend did instead.
     #[must_use]
     pub fn seen(&self) -> &str {
         &self.seen
@@ -197,19 +215,31 @@ impl Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}, found by {}", self.clause, self.check)?;
+        writeln!(f, "violation of {}, found by the check {}", self.clause, self.check)?;
         for step in &self.steps {
             writeln!(f, "    {step}")?;
         }
         writeln!(f, "  expected: {}", self.expected)?;
-        writeln!(f, "  seen:     {}", self.seen)?;
+        writeln!(f, "  actual:   {}", self.seen)?;
         write!(f, "  rule:     {}", self.clause.rule())
     }
 }
 
 impl Error for Violation {}
 
-/// All violations of the contract by a backend.
+/// The error that the suite returns for a backend that breaks the contract. It lists every [`Violation`].
+///
+/// # Examples
+///
+/// ```
+/// # async fn example(suite: redlock_core::conformance::Suite<'_>) {
+/// if let Err(violations) = suite.check().await {
+///     for violation in violations.iter() {
+///         eprintln!("{} failed: {}", violation.check(), violation.clause());
+///     }
+/// }
+/// # }
+/// ```
 #[derive(Clone)]
 pub struct Violations {
     pub(super) backend: String,
@@ -217,7 +247,7 @@ pub struct Violations {
 }
 
 impl Violations {
-    /// One by one; never empty.
+    /// Returns an iterator over the violations. There is always at least one.
     #[must_use]
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Violation> {
         self.violations.iter()
@@ -228,7 +258,7 @@ impl fmt::Display for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let number = self.violations.len();
         let noun = if number == 1 { "violation" } else { "violations" };
-        write!(f, "{number} {noun} of the contract by {}", self.backend)?;
+        write!(f, "{number} {noun} of the `LockBackend` contract by {}", self.backend)?;
         for violation in &self.violations {
             write!(f, "\n\n{violation}")?;
         }
@@ -236,7 +266,7 @@ impl fmt::Display for Violations {
     }
 }
 
-/// The same as `Display`, for the message of a panic.
+/// Prints the same report as `Display`, so that `unwrap` in a test produces a readable panic message.
 impl fmt::Debug for Violations {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
@@ -258,13 +288,19 @@ pub struct Passed {
 }
 
 impl Passed {
-    /// The checks that passed.
+    /// Returns the names of the checks that passed.
     #[must_use]
     pub fn passed(&self) -> &[&'static str] {
         &self.passed
     }
 
-    /// The checks that did not run, each with the reason.
+    /// Returns the name of each skipped check, together with the reason.
+    ///
+    /// A check is skipped if the backend lacks an optional feature, if the [`Suite`](super::Suite) lacks
+    /// something that the check needs, or if the machine was too busy.
+    ///
+    /// If the backend does not support shared locks or shortening, the checks of those features appear
+    /// neither in this list nor in [`passed`](Self::passed).
     #[must_use]
     pub fn skipped(&self) -> &[(&'static str, &'static str)] {
         &self.skipped

@@ -161,7 +161,7 @@ pub(super) async fn able(case: &Case<'_>) -> Outcome {
             Ok(Verdict::Skipped("the backend cannot watch keys"))
         }
         Err(error) if error.kind() == BackendErrorKind::Transient => {
-            let expected = "an end, or Rejected";
+            let expected = "the watch completes, or returns a Rejected error if `watch` is not supported";
             Err(case.violation_of(Clause::ClassifiedErrors, expected, able.outcome()))
         }
         _ => Ok(Verdict::Passed),
@@ -183,7 +183,7 @@ pub(super) async fn until_free(
         }
         probe.must(AcquireReply::Refused)?;
         if case.now() - start > 2 * case.suite.timeout {
-            return Err(case.violation("an end when the keys are free", "none"));
+            return Err(case.violation("the watch completes when the keys are free", "the keys were still held"));
         }
         // For a backend that always completes too early.
         case.sleep(Duration::from_millis(1)).await;
@@ -201,12 +201,12 @@ pub(super) async fn must_wait(
             Ok(()) => {}
             Err(error) if error.kind() == BackendErrorKind::Indeterminate => return Ok(()),
             Err(error) => {
-                let expected = "Indeterminate at the timeout";
+                let expected = "an Indeterminate error when the watch times out";
                 return Err(case.violation_of(Clause::ClassifiedErrors, expected, error.to_string()));
             }
         }
     }
-    Err(case.violation("to wait while a key is held", format!("completed {TOO_EARLY} times")))
+    Err(case.violation("the watch waits while a key is held", format!("the watch completed {TOO_EARLY} times in a row")))
 }
 
 /// How often in a row a watch may complete while nothing changes.

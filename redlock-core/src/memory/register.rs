@@ -5,11 +5,15 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-/// A value that compares fencing tokens, and refuses those that are lower than one it has seen. A unit test
-/// of a service puts it in the place of the database that does the same.
+/// An in-memory value that rejects stale fencing tokens, for use in unit tests.
 ///
-/// A read also counts: from then on, the holders before are refused. So nothing is written in between when
-/// somebody reads the value and writes back what follows from it.
+/// Use it in place of a database that checks fencing tokens. The register remembers the highest token that it
+/// has seen, and rejects every read or write with a lower token.
+///
+/// Reads record their token too, which makes a read-modify-write sequence safe. Once a new holder has read
+/// the value, an earlier holder can no longer change it.
+///
+/// # Examples
 ///
 /// ```
 /// use std::num::NonZeroU64;
@@ -18,10 +22,13 @@ use std::{
 /// let [first, second] = [33, 34].map(|fence| NonZeroU64::new(fence).unwrap());
 /// let balance = FencedRegister::new(100);
 /// assert_eq!(balance.read(first), Ok(100));
-/// // The first holder pauses, its lock ends, and the next one comes.
+///
+/// // The first holder stalls, its lock expires, and a second client acquires the lock.
 /// assert_eq!(balance.read(second), Ok(100));
+///
+/// // The register rejects the first holder's late write.
 /// let late = balance.write(first, 110).unwrap_err();
-/// assert_eq!(late.to_string(), "the fencing token 33 is stale: 34 has been seen");
+/// assert_eq!(late.to_string(), "the fencing token 33 is stale: a later holder has already used token 34");
 /// assert_eq!(balance.write(second, 150), Ok(()));
 /// assert_eq!(balance.get(), 150);
 /// ```
@@ -31,27 +38,30 @@ pub struct FencedRegister<T> {
 }
 
 impl<T> FencedRegister<T> {
-    /// A register with this value, which has seen no token.
+    /// Creates a register that contains `value` and has not seen any fencing token yet.
     #[must_use]
     pub fn new(value: T) -> Self {
         Self { state: Mutex::new(Written { value, highest: None }) }
     }
 
-    /// Replaces the value. One holder may write as often as it likes, with its one token.
+    /// Replaces the value, and rejects tokens lower than `fence` from now on.
+    ///
+    /// A holder can write any number of times with the same token.
     ///
     /// # Errors
     ///
-    /// [`StaleFence`] when a higher token has been seen: the value stays.
+    /// Returns [`StaleFence`] and leaves the value unchanged if the register has seen a higher token.
     pub fn write(&self, fence: NonZeroU64, value: T) -> Result<(), StaleFence> {
         self.admit(fence)?.value = value;
         Ok(())
     }
 
-    /// The value. From now on, lower tokens are refused.
+    /// Returns a clone of the value, and rejects tokens lower than `fence` from now on.
     ///
     /// # Errors
     ///
-    /// [`StaleFence`] when a higher token has been seen: what follows from the value may not be written.
+    /// Returns [`StaleFence`] if the register has seen a higher token. The caller has lost its lock and
+    /// should stop.
     pub fn read(&self, fence: NonZeroU64) -> Result<T, StaleFence>
     where
         T: Clone,
@@ -59,7 +69,7 @@ impl<T> FencedRegister<T> {
         Ok(self.admit(fence)?.value.clone())
     }
 
-    /// The value, for whoever holds no lock and writes nothing: the assertions of a test.
+    /// Returns a clone of the value without checking or recording a token. Use it in a test's assertions.
     #[must_use]
     pub fn get(&self) -> T
     where
@@ -68,7 +78,7 @@ impl<T> FencedRegister<T> {
         self.state().value.clone()
     }
 
-    /// The highest token that it has seen.
+    /// Returns the highest fencing token that the register has seen, or `None` if it has not seen any.
     #[must_use]
     pub fn highest(&self) -> Option<NonZeroU64> {
         self.state().highest
@@ -91,14 +101,16 @@ impl<T> FencedRegister<T> {
     }
 }
 
-/// A request with a fencing token of an earlier holder: somebody else has got the lock since.
+/// The error that a [`FencedRegister`] returns for an outdated fencing token.
+///
+/// It means that another client has acquired the lock since the token was issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the fencing token {fence} is stale: {highest} has been seen")]
+#[error("the fencing token {fence} is stale: a later holder has already used token {highest}")]
 #[non_exhaustive]
 pub struct StaleFence {
-    /// The token of the request.
+    /// The fencing token that the register rejected.
     pub fence: NonZeroU64,
-    /// The highest token that the register has seen.
+    /// The highest fencing token that the register has seen.
     pub highest: NonZeroU64,
 }
 

@@ -188,10 +188,10 @@ impl Contents {
             _ => None,
         };
         match failure {
-            Some(Failure::Refuse(kind)) => Err(BackendError::new(kind, "failed on command")),
+            Some(Failure::Refuse(kind)) => Err(BackendError::new(kind, "simulated failure, injected by `fail_next`")),
             Some(Failure::LoseReply) => {
                 let _ = self.obey(order, now, unix_time);
-                Err(unreachable("the answer was lost on command"))
+                Err(unreachable("simulated loss of the reply, injected by `lose_next_replies`"))
             }
             None => self.obey(order, now, unix_time),
         }
@@ -228,7 +228,7 @@ impl Contents {
                     let Some(counter) = fence::count(highest, proposal) else {
                         return Err(BackendError::new(
                             BackendErrorKind::Rejected,
-                            "no fencing token is left",
+                            "no fencing token is left: the counter has reached its maximum, 2^53 - 1",
                         ));
                     };
                     for name in order.resources.iter() {
@@ -273,7 +273,7 @@ impl Contents {
                     return Ok(Outcome::No);
                 }
                 if fence.get() > fence::MAX_FENCE {
-                    let message = "the fencing token is too high";
+                    let message = "the fencing token is too high: the maximum is 2^53 - 1";
                     return Err(BackendError::new(BackendErrorKind::Rejected, message));
                 }
                 for name in order.resources.iter() {

@@ -106,7 +106,7 @@ fn a_run_reports_all_violations_unless_not_even_one_key_can_be_held() {
     };
     let one = violations("has names in lower case");
     assert_eq!(format!("{one:?}"), one.to_string());
-    assert!(one.to_string().starts_with("1 violation of the contract by Defective\n"), "{one}");
+    assert!(one.to_string().starts_with("1 violation of the `LockBackend` contract by Defective\n"), "{one}");
     let many = violations("rounds up to seconds");
     assert!(many.iter().len() > 5, "{many}");
     let first = violations("refuses everybody");
@@ -118,22 +118,23 @@ fn a_violation_shows_the_steps_the_expected_and_the_actual_result() {
     assert_eq!(
         found(defect("refuses its holder")).unwrap().to_string(),
         "\
-clause 3 (idempotent in the token), found by a_repeated_acquire_is_granted_and_extends_nothing
-    A acquires for 200ms \"one\", \"two\": Granted
-    A acquires for 200ms \"one\", \"two\": Refused  <- this one
-    A acquires for 200ms \"one\", \"two\": Refused
+violation of clause 3 (idempotent in the token), found by the check \
+         a_repeated_acquire_is_granted_and_extends_nothing
+    A sends acquire (TTL 200ms) for \"one\", \"two\": Granted
+    A sends acquire (TTL 200ms) for \"one\", \"two\": Refused  <- the check failed here
+    A sends acquire (TTL 200ms) for \"one\", \"two\": Refused
   expected: Granted
-  seen:     Refused
-  rule:     a second acquire with the token is granted again, and the keys live neither longer nor shorter \
-         for it"
+  actual:   Refused
+  rule:     Repeating an acquire with the same token must succeed, and must not change when the keys \
+         expire."
     );
 }
 
 #[test]
 fn a_violation_says_what_a_probe_of_the_suite_means() {
     for (what, expected) in [
-        ("is sent when the node is up again", "Granted, as \"key 0\" has to be free"),
-        ("shortens if it is for one", "Granted, as A has to hold \"alone\""),
+        ("is sent when the node is up again", "Granted, because \"key 0\" should be free"),
+        ("shortens if it is for one", "Granted, because A should hold \"alone\""),
     ] {
         assert_eq!(found(defect(what)).unwrap().expected(), expected);
     }
@@ -143,7 +144,7 @@ fn a_violation_says_what_a_probe_of_the_suite_means() {
 #[test]
 fn a_violation_shows_the_request_that_broke_the_order() {
     let violation = found(defect("is overtaken behind a hundred others")).unwrap();
-    let marked = violation.steps().iter().position(|step| step.ends_with("  <- this one"));
+    let marked = violation.steps().iter().position(|step| step.ends_with("  <- the check failed here"));
     assert!(marked.is_some_and(|position| position > 0), "{violation}");
     assert!(violation.steps()[marked.unwrap()].contains(violation.seen()), "{violation}");
 }

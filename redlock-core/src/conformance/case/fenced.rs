@@ -31,7 +31,7 @@ impl<'k> Holder<'k> {
         self.case.claim(&resources, &self.token, false);
         let acquire = Acquire::new(&resources, &self.token, ttl, self.timeout);
         let request = AcquireFenced::new(acquire, proposal, Some(counter_ttl));
-        let verb = format!("acquires for {ttl:?}, fenced, and proposes {proposal}:");
+        let verb = format!("sends acquire_fenced (TTL {ttl:?}, proposal {proposal}) for");
         self.ask(&verb, &resources, self.backend.acquire_fenced(request)).await
     }
 
@@ -55,8 +55,8 @@ impl<'k> Holder<'k> {
         let number = NonZeroU64::new(fence).unwrap_or(NonZeroU64::MIN);
         let raise = Raise::new(&resources, &self.token, number, Some(counter_ttl), self.timeout);
         let verb = match ttl {
-            None => format!("raises to {fence}"),
-            Some(ttl) => format!("raises to {fence}, and extends by {ttl:?},"),
+            None => format!("sends raise (to {fence}) for"),
+            Some(ttl) => format!("sends raise (to {fence}, TTL {ttl:?}) for"),
         };
         self.ask(&verb, &resources, self.backend.raise(Raise { ttl, ..raise })).await
     }
@@ -82,7 +82,7 @@ impl Seen<'_, FencedReply> {
     pub(in super::super) fn must_be_rejected(&self) -> Result<(), Violation> {
         match self.ended()? {
             Err(error) if error.kind() == BackendErrorKind::Rejected => Ok(()),
-            _ => Err(self.case.violation("an error, rejected", self.outcome())),
+            _ => Err(self.case.violation("a Rejected error", self.outcome())),
         }
     }
 }

@@ -21,7 +21,7 @@ impl<'k> Holder<'k> {
             self.case.log().noted.push((resources.clone(), self.token.clone()));
         }
         let request = Annotate::new(&resources, &self.token, note, self.timeout);
-        let verb = note.map_or_else(|| "removes its note of".to_owned(), |note| format!("notes {note:?} at"));
+        let verb = note.map_or_else(|| "sends annotate (remove the note) for".to_owned(), |note| format!("sends annotate (note {note:?}) for"));
         self.ask(&verb, &resources, self.backend.annotate(request)).await
     }
 
@@ -31,7 +31,7 @@ impl<'k> Holder<'k> {
     ) -> Seen<'k, Vec<KeyState>> {
         let resources = names.into();
         let request = Inspect::new(&resources, self.timeout).with_notes();
-        self.ask("inspects, with notes,", &resources, self.backend.inspect(request)).await
+        self.ask("sends inspect (with notes) for", &resources, self.backend.inspect(request)).await
     }
 
     /// Checks which notes the keys have.

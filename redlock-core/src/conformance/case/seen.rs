@@ -39,9 +39,9 @@ pub(in super::super) struct Seen<'k, T> {
 impl<T: Debug> Seen<'_, T> {
     pub(in super::super) fn outcome(&self) -> String {
         match &self.answer {
-            None => format!("no end after {:?}", self.answered - self.asked),
+            None => format!("the request was still pending after {:?}", self.answered - self.asked),
             Some(Ok(answer)) => format!("{answer:?}"),
-            Some(Err(Refusal(error))) => format!("error, {error}"),
+            Some(Err(Refusal(error))) => format!("error: {error}"),
         }
     }
 
@@ -85,7 +85,7 @@ impl<T: Debug> Seen<'_, T> {
 
     fn overdue(&self) -> Violation {
         let expected =
-            format!("an end within the timeout of {:?}, or {:?} later", self.timeout, self.case.suite.slack);
+            format!("the request ends within its timeout of {:?}, plus {:?} of slack", self.timeout, self.case.suite.slack);
         self.case.violation_at(self.step, Clause::BoundedByTimeout, expected, self.outcome())
     }
 }
