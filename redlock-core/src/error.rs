@@ -9,29 +9,64 @@ use crate::{
 
 pub(crate) mod reply;
 
-/// Why a call did not get the lock, or no longer has it.
+/// The reason why a call could not acquire, extend or release a lock.
 ///
-/// Each variant calls for another reaction. Each but the last carries the reply of every node.
+/// Each variant calls for a different response. Every variant except [`InvalidRequest`](Self::InvalidRequest)
+/// contains a [`RoundReport`] with the servers' replies.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// use redlock_core::Error;
+///
+/// match redlock.try_lock("newsletter", Duration::from_secs(10)).await {
+///     Ok(lock) => {
+///         // Send the newsletter here.
+///         lock.unlock().await?;
+///     }
+///     Err(Error::Contended(_)) => println!("another client is sending the newsletter"),
+///     Err(error @ Error::NoQuorum(_)) => eprintln!("try again later: {error}"),
+///     Err(error) => return Err(error),
+/// }
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Another client holds a resource: come back later.
+    /// Another client, or another task in this program, holds the lock.
+    ///
+    /// This is normal. Skip the work, try again later, or wait longer. If the servers identify the holder,
+    /// the message includes the [prefix](crate::Token::prefix) of the holder's token.
     #[error("{} held by {} ({_0})", Are(_0), By(_0))]
     Contended(Box<RoundReport>),
-    /// Too few nodes replied before the deadline for a quorum: alert an operator.
+    /// Too few servers were available to form a quorum, because they were down, slow or recently restarted.
+    ///
+    /// Try again later, and alert an operator if the error persists. This error does not mean that another
+    /// client holds the lock.
     ///
     /// Rarely, the servers are healthy, but competing clients split the vote in every attempt that the call
     /// was allowed to make. The message says so in that case.
-    #[error("no quorum of nodes for {}{} ({_0})", .0.resources, if .0.refusal.is_split_vote { SPLIT_VOTE } else { "" })]
+    #[error(
+        "could not get a quorum of servers for {}{} ({_0})",
+        .0.resources,
+        if .0.refusal.is_split_vote { SPLIT_VOTE } else { "" }
+    )]
     NoQuorum(Box<RoundReport>),
-    /// So many nodes reject the request that no quorum is left: fix the configuration. Retries do not help.
-    #[error("rejected by the nodes for {} ({_0})", .0.resources)]
+    /// So many servers rejected the request that no quorum is possible.
+    ///
+    /// Typical causes are a wrong password and a missing permission. Retrying does not help, so fix the
+    /// configuration.
+    #[error("too many servers rejected the request for {} ({_0})", .0.resources)]
     Rejected(Box<RoundReport>),
     /// You no longer hold the lock, so stop the work that it protects. [`Error::loss_cause`] says why it was
     /// lost.
     #[error("the lock on {} is lost{}", .0.resources, Why(.0))]
     Lost(Box<RoundReport>),
-    /// The request is invalid; nothing was sent.
+    /// The call's arguments are invalid, for example because the TTL is zero. Nothing was sent to the
+    /// servers.
     #[error("invalid request: {0}")]
     InvalidRequest(#[from] InvalidRequest),
 }
@@ -77,12 +112,44 @@ impl Error {
     }
 
     /// Returns why the lock was lost, or `None` if this is not [`Error::Lost`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(error: redlock_core::Error) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::LossCause;
+    ///
+    /// match error.loss_cause() {
+    ///     Some(LossCause::MaxHold) => eprintln!("the job exceeded its time limit"),
+    ///     Some(cause) => eprintln!("the lock was lost: {cause}"),
+    ///     None => eprintln!("{error}"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn loss_cause(&self) -> Option<LossCause> {
         self.report()?.loss_cause
     }
 
-    /// The reply of every node; `None` for [`Error::InvalidRequest`].
+    /// Returns the servers' replies to the last attempt, or `None` for [`Error::InvalidRequest`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(error: redlock_core::Error) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::NodeOutcome;
+    ///
+    /// if let Some(report) = error.report() {
+    ///     for reply in &report.replies {
+    ///         if let NodeOutcome::Failed(cause) = &reply.outcome {
+    ///             eprintln!("server {} failed: {cause}", reply.node);
+    ///         }
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn report(&self) -> Option<&RoundReport> {
         match self {
@@ -121,19 +188,27 @@ impl fmt::Display for LossCause {
     }
 }
 
-/// The replies of the nodes in the last attempt of a failed call.
+/// The details of a failed call, including each server's reply to its last attempt.
+///
+/// [`Error::report`] returns this value and has an example.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct RoundReport {
-    /// The resources of the call.
+    /// The keys that the call was for, including any key prefix.
     pub resources: Resources,
-    /// The number of attempts of the failed call. It is zero if a lock was lost without a failed extension.
+    /// How many attempts the call made.
+    ///
+    /// The number is zero if the call gave up while it was queued behind other calls of the same lock
+    /// manager. It is also zero if a lock was lost without a failed extension.
     pub attempts: u32,
-    /// The replies to the last attempt, in the order of the nodes; without one, they are empty.
+    /// Each server's reply to the last attempt, in the order in which the servers were added to the builder.
+    /// The list is empty if the call made no attempt.
     pub replies: Vec<NodeReply>,
-    /// Who holds a resource, by its note, in an [`Error::Contended`] of a request that has a
-    /// [note](crate::LockRequest::note) itself: the first holder with a note that a node names. `None` when
-    /// no node names one before the call has to end.
+    /// The client that holds the lock, if a server reported a holder with a [note](crate::LockRequest::note).
+    ///
+    /// This is set only in an [`Error::Contended`], and only if the failed request had a note of its own. If
+    /// the servers report several holders, this is the first holder that has a note. It is `None` if no
+    /// server reported such a holder before the call had to return.
     pub holder: Option<Holder>,
     pub(crate) refusal: Refusal,
     loss_cause: Option<LossCause>,
@@ -155,7 +230,24 @@ pub(crate) struct Refusal {
 }
 
 impl RoundReport {
-    /// The note of the [`holder`](Self::holder): a short printable text of another client.
+    /// Returns the note of the client that holds the lock, if the [`holder`](Self::holder) is known.
+    ///
+    /// The note is a short text that the other client chose. Unprintable characters in it are escaped.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::Error;
+    ///
+    /// let request = redlock.lock("deploy", Duration::from_secs(10)).note("alice");
+    /// if let Err(Error::Contended(report)) = request.await {
+    ///     println!("{} is deploying", report.holder_note().unwrap_or("another client"));
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn holder_note(&self) -> Option<&str> {
         self.holder.as_ref().map(|holder| &*holder.note)
@@ -293,7 +385,7 @@ struct By<'a>(&'a RoundReport);
 
 impl fmt::Display for By<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let other = if self.0.refusal.is_own { "another call of this `Redlock`" } else { "another owner" };
+        let other = if self.0.refusal.is_own { "another call of this `Redlock`" } else { "another client" };
         match self.0.replies.iter().find_map(|reply| reply.holder) {
             Some(named) if named.is_shared() => f.write_str("readers")?,
             Some(named) if self.0.holder.is_none() => write!(f, "{other}, {named}")?,
@@ -313,7 +405,12 @@ impl fmt::Display for Told<'_> {
             write!(f, ", {holder}")?;
         }
         match endless.and_then(|position| resources.as_slice().get(position)) {
-            Some(key) => write!(f, "; the key {:?} never expires, so it is probably no lock", Excerpt(key)),
+            Some(key) => write!(
+                f,
+                "; key {:?} has no expiry, so it is probably not a lock; use a different name or a \
+                 key prefix",
+                Excerpt(key)
+            ),
             None => Ok(()),
         }
     }
@@ -328,9 +425,9 @@ mod tests {
     fn errors_read_as_sentences() {
         let report = |names: &[&str]| LostRound { attempts: 4, ..LostRound::lapsed() }.report(&names.into());
         let error = Error::Contended(report(&["a"]));
-        assert_eq!(error.to_string(), "\"a\" is held by another owner (4 attempts)");
+        assert_eq!(error.to_string(), "\"a\" is held by another client (4 attempts)");
         let error = Error::Contended(report(&["a", "b"]));
-        assert_eq!(error.to_string(), "\"a\", \"b\" are held by another owner (4 attempts)");
+        assert_eq!(error.to_string(), "\"a\", \"b\" are held by another client (4 attempts)");
         let one = error.refused(Refusal { held: Some(1), is_own: true, ..Refusal::default() });
         let expected = "\"b\" of \"a\", \"b\" is held by another call of this `Redlock` (4 attempts)";
         assert_eq!(one.to_string(), expected);
@@ -348,9 +445,13 @@ mod tests {
         for (error, holder) in [
             (noted, ", 01234567 (x\\ny)"),
             (error(None, None), ""),
-            (error(None, Some(0)), "; the key \"a\" never expires, so it is probably no lock"),
+            (
+                error(None, Some(0)),
+                "; key \"a\" has no expiry, so it is probably not a lock; use a different name or a \
+                 key prefix",
+            ),
         ] {
-            assert_eq!(error.to_string(), format!("\"a\" is held by another owner{holder} (1 attempt)"));
+            assert_eq!(error.to_string(), format!("\"a\" is held by another client{holder} (1 attempt)"));
         }
     }
 }

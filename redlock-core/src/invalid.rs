@@ -4,88 +4,97 @@ use std::{num::NonZeroU64, time::Duration};
 
 use crate::text::{Excerpt, debug_as_display};
 
-/// A request that is invalid: nothing was sent.
+/// The reason why a call's arguments are invalid.
+///
+/// The library checks the arguments before it sends anything to the servers, and returns this value inside
+/// [`Error::InvalidRequest`](crate::Error::InvalidRequest). Retrying does not help, so correct the call.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidRequest {
-    /// There is nothing to lock.
-    #[error("no resources: the list of names is empty, or the semaphore has 0 permits")]
+    /// There is nothing to lock, because the list of names is empty or the semaphore has no permits.
+    #[error("there is nothing to lock: the list of names is empty, or the semaphore has 0 permits")]
     NoResources,
-    /// A resource's name is empty.
-    #[error("a resource's name is empty")]
+    /// One of the resource names is an empty string.
+    #[error("a resource name must not be empty")]
     EmptyResource,
-    /// The semaphore has more permits than there can be.
-    #[error("a semaphore has at most {max} permits, not {permits}")]
+    /// The semaphore has more permits than the library supports.
+    #[error("a semaphore can have at most {max} permits, but {permits} were requested")]
     TooManyPermits {
-        /// The requested number.
+        /// The requested number of permits.
         permits: u32,
-        /// 10,000.
+        /// The highest supported number of permits, which is 10,000.
         max: u32,
     },
-    /// A resource is named more than once.
+    /// The same resource appears more than once in the list of names.
     #[error("the resource {:?} is named more than once", Excerpt(name))]
     DuplicateResource {
-        /// The duplicate name.
+        /// The repeated name, including any key prefix.
         name: String,
     },
-    /// The drift takes all of the TTL.
-    #[error("a TTL of {ttl:?} is too short: it has to be longer than the {drift:?} that clocks may drift")]
+    /// The TTL is no longer than the allowance for clock drift, so the lock would never be valid.
+    #[error("a TTL of {ttl:?} is too short: it must be longer than the clock drift allowance of {drift:?}")]
     TtlTooShort {
         /// The requested TTL.
         ttl: Duration,
-        /// The time reserved for drift, see
-        /// [`RedlockBuilder::drift_factor`](crate::RedlockBuilder::drift_factor).
+        /// The part of the TTL that is reserved for clock drift. It depends on the
+        /// [`drift_factor`](crate::RedlockBuilder::drift_factor).
         drift: Duration,
     },
-    /// The TTL is over [`MAX_TTL`](crate::MAX_TTL), or over the lock manager's
-    /// [`max_ttl`](crate::RedlockBuilder::max_ttl). It may be the one that a
-    /// [`min_hold`](crate::LockRequest::min_hold) needs.
-    #[error("a TTL of {ttl:?} is too long: at most {max:?}")]
+    /// The TTL exceeds [`MAX_TTL`](crate::MAX_TTL) or the lock manager's
+    /// [`max_ttl`](crate::RedlockBuilder::max_ttl).
+    ///
+    /// A long [`min_hold`](crate::LockRequest::min_hold) can cause this error too, because the library raises
+    /// the TTL to cover the minimum hold time.
+    #[error("a TTL of {ttl:?} is too long: the maximum is {max:?}")]
     TtlTooLong {
-        /// The requested TTL.
+        /// The requested TTL, or the TTL that the minimum hold time needs.
         ttl: Duration,
-        /// The longest possible TTL.
+        /// The longest TTL that is allowed.
         max: Duration,
     },
-    /// A lock cannot be held for at least longer than at most.
-    #[error("a lock cannot be held for at least {min_hold:?} and at most {max_hold:?}")]
+    /// The minimum hold time is longer than the maximum hold time.
+    #[error("the minimum hold time ({min_hold:?}) must not exceed the maximum hold time ({max_hold:?})")]
     MinHoldTooLong {
         /// The requested [`min_hold`](crate::LockRequest::min_hold).
         min_hold: Duration,
         /// The requested [`max_hold`](crate::LockRequest::max_hold).
         max_hold: Duration,
     },
-    /// A lock with a fencing token needs nodes that all have counters.
-    #[error("the backend of {} has no fencing tokens", Excerpt(node))]
+    /// The call needs a fencing token, but the backend of at least one server does not support fencing.
+    #[error("the backend of {} does not support fencing tokens", Excerpt(node))]
     FencingUnsupported {
-        /// The first node without, by its name or its position.
+        /// The name or position of the first server that lacks support.
         node: String,
     },
-    /// A lock with a note needs nodes that can all store it.
-    #[error("the backend of {} has no notes", Excerpt(node))]
+    /// The call has a note, but the backend of at least one server cannot store notes.
+    #[error("the backend of {} does not support notes", Excerpt(node))]
     NotesUnsupported {
-        /// The first node without, by its name or its position.
+        /// The name or position of the first server that lacks support.
         node: String,
     },
-    /// A [shared](crate::LockRequest::shared) lock needs nodes that all know readers.
-    #[error("the backend of {} has no shared locks", Excerpt(node))]
+    /// The call asks for a [shared](crate::LockRequest::shared) lock, but the backend of at least one server
+    /// does not support shared locks.
+    #[error("the backend of {} does not support shared locks", Excerpt(node))]
     SharingUnsupported {
-        /// The first node without, by its name or its position.
+        /// The name or position of the first server that lacks support.
         node: String,
     },
-    /// A [shared](crate::LockRequest::shared) lock has no fencing token, and is on all of its names: with
-    /// other readers beside it, neither a token nor the number of permits would mean anything.
-    #[error("a shared lock cannot be {option}")]
+    /// The call combines [`shared`](crate::LockRequest::shared) with an option that needs an exclusive lock.
+    ///
+    /// Several readers can hold a shared lock at once. A fencing token could not put them in order, and a
+    /// semaphore or `lock_any` could not limit their number.
+    #[error("a shared lock cannot be {option}; request an exclusive lock instead")]
     NotShareable {
-        /// What the request asks for as well.
+        /// A description of the option that conflicts with `shared`.
         option: &'static str,
     },
-    /// The fencing token of [`LockParts`](crate::LockParts) is higher than any that there is.
-    #[error("a fencing token of {fence} is too high: at most {max}")]
+    /// The fencing token in the [`LockParts`](crate::LockParts) is higher than any token that the library
+    /// issues.
+    #[error("a fencing token of {fence} is too high: the maximum is {max}")]
     FenceTooHigh {
-        /// The fencing token.
+        /// The fencing token that the parts contain.
         fence: NonZeroU64,
-        /// 2^53 - 1.
+        /// The highest possible fencing token, which is 2^53 - 1.
         max: u64,
     },
     /// [`max_attempts`](crate::LockRequest::max_attempts) is 0, so no call could acquire a lock.
@@ -95,83 +104,95 @@ pub enum InvalidRequest {
 
 debug_as_display!(InvalidRequest, ConfigError);
 
-/// Why a lock manager cannot be built.
+/// The reason why a lock manager could not be built.
+///
+/// [`RedlockBuilder::build`](crate::RedlockBuilder::build) returns this error, and so do the adapters'
+/// functions that create a manager from URLs.
 #[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// A lock needs at least one node, and survives failures from three on.
-    #[error("no nodes")]
+    /// No server was added. A manager needs at least one server, and at least three to survive a server
+    /// failure.
+    #[error("no servers were configured; add at least one")]
     NoNodes,
-    /// The URL of a node is invalid, or the client library does not accept it.
+    /// A server's URL is invalid, or the client library does not accept it.
     #[error("URL {number}: {reason}")]
     Url {
-        /// Its place in the list, from 1.
+        /// The URL's position in the list, starting at 1.
         number: usize,
-        /// Without any text of the URL, which may be a part of a password.
+        /// What is wrong with the URL. The text never quotes the URL, because the URL may contain a password.
         reason: String,
     },
-    /// Two nodes have the same name: one server must not vote twice.
-    #[error("the node {:?} is added twice", Excerpt(name))]
+    /// Two nodes have the same name, which would let one server vote twice.
+    #[error("the server {:?} was added twice; list each server only once", Excerpt(name))]
     DuplicateNode {
-        /// The duplicate name.
+        /// The name that both nodes have.
         name: String,
     },
-    /// The drift factor is not a number from 0 to less than 1.
+    /// The [`drift_factor`](crate::RedlockBuilder::drift_factor) is negative, is 1 or more, or is NaN.
     #[error("the drift factor must be at least 0 and less than 1, not {factor}")]
     InvalidDriftFactor {
         /// The requested factor.
         factor: f64,
     },
-    /// No lock can have a TTL up to this one.
-    #[error("the longest TTL is invalid: {0}")]
+    /// The [`max_ttl`](crate::RedlockBuilder::max_ttl) is too short or too long to be the TTL of a lock.
+    #[error("the maximum TTL is invalid: {0}")]
     InvalidMaxTtl(InvalidRequest),
-    /// No node can reply within a timeout of zero.
-    #[error("the node timeout is zero")]
+    /// The [`node_timeout`](crate::RedlockBuilder::node_timeout) is zero, so every request would time out.
+    #[error("the node timeout must be greater than zero")]
     ZeroNodeTimeout,
-    /// The lock manager makes fencing tokens, and a node has no counters for them.
-    #[error("the backend of {} has no fencing tokens", Excerpt(node))]
+    /// The manager is [`fenced`](crate::RedlockBuilder::fenced), but the backend of at least one server does
+    /// not support fencing.
+    #[error("the backend of {} does not support fencing tokens", Excerpt(node))]
     FencingUnsupported {
-        /// The first node without, by its name or its position.
+        /// The name or position of the first server that lacks support.
         node: String,
     },
-    /// The locks have a note, and a node cannot store one.
-    #[error("the backend of {} has no notes", Excerpt(node))]
+    /// The manager has a [`note`](crate::RedlockBuilder::note), but the backend of at least one server cannot
+    /// store notes.
+    #[error("the backend of {} does not support notes", Excerpt(node))]
     NotesUnsupported {
-        /// The first node without, by its name or its position.
+        /// The name or position of the first server that lacks support.
         node: String,
     },
-    /// Two quorums have to share a node, and a quorum of more than all nodes is never reached.
+    /// The [`fence_quorum`](crate::RedlockBuilder::fence_quorum) is less than a majority, or more than the
+    /// number of servers.
+    ///
+    /// A quorum must be at least a majority so that any two quorums have a server in common.
     #[error("the quorum for fencing tokens must be at least {least} and at most {nodes}, not {quorum}")]
     InvalidFenceQuorum {
         /// The requested quorum.
         quorum: usize,
-        /// More than half of the nodes.
+        /// The smallest quorum that is allowed, which is a majority of the servers.
         least: usize,
-        /// The number of nodes.
+        /// The number of servers, which is the largest quorum that is allowed.
         nodes: usize,
     },
-    /// The counters for fencing tokens have to outlive what clocks differ by, and servers take no TTL over
-    /// [`MAX_TTL`](crate::MAX_TTL).
-    #[error("counters for fencing tokens must live for at least {min:?} and at most {max:?}, not {ttl:?}")]
+    /// The [`fence_counter_ttl`](crate::RedlockBuilder::fence_counter_ttl) is too short or too long.
+    ///
+    /// The counters must live for longer than the clock skew between machines, so that fencing tokens stay in
+    /// order. They cannot live for longer than [`MAX_TTL`](crate::MAX_TTL).
+    #[error("the TTL of fencing counters must be at least {min:?} and at most {max:?}, not {ttl:?}")]
     InvalidFenceCounterTtl {
         /// The requested TTL.
         ttl: Duration,
-        /// The shortest that is allowed.
+        /// The shortest TTL that is allowed.
         min: Duration,
-        /// The longest that is allowed.
+        /// The longest TTL that is allowed.
         max: Duration,
     },
-    /// The runtime's timer panics: for example, a tokio runtime without `enable_time`, or one that has been
-    /// shut down.
+    /// The runtime's timer panicked when the builder tested it.
+    ///
+    /// With tokio, this happens if the runtime was built without `enable_time`, or has been shut down.
     #[error("the runtime's timer does not work: {panic}")]
     Timer {
-        /// Its message.
+        /// The message of the panic.
         panic: String,
     },
-    /// The operating system has no random numbers for tokens.
-    #[error("the operating system's random generator does not work: {reason}")]
+    /// The operating system's random number generator failed, so the manager could not create tokens.
+    #[error("the operating system's random number generator failed: {reason}")]
     RandomSource {
-        /// Its message.
+        /// The operating system's error message.
         reason: String,
     },
     /// [`max_attempts`](crate::RedlockBuilder::max_attempts) is 0, so no call could acquire a lock.

@@ -29,18 +29,38 @@ pub(crate) mod keep_alive;
 pub(crate) mod latch;
 pub(crate) mod lease;
 
-/// A lock: yours for as long as [`is_valid`](Lock::is_valid) returns true.
+/// A distributed lock that this process has acquired.
 ///
-/// * [`unlock`](Lock::unlock) releases it, and returns whether it was still held.
-/// * Dropping it sends the release, and waits for nothing. A program that ends right then may take the
-///   release with it, and the lock stays for its TTL: end with `unlock().await`, or with
-///   [`Redlock::idle`](crate::Redlock::idle). While anybody still has a [`Lease`] of it, the last one to drop
-///   it sends the release: what works under a dropped lock stays alone.
-/// * [`forget`](Lock::forget) leaves it until its TTL ends.
+/// The lock excludes other clients for as long as [`is_valid`](Lock::is_valid) returns `true`. It expires at
+/// the end of its time to live (TTL), unless you call [`extend`](Lock::extend) or
+/// [`keep_alive`](Lock::keep_alive).
 ///
-/// If the lock has a [`min_hold`](crate::LockRequest::min_hold) that has not passed, unlocking or dropping it
-/// makes the keys expire when the minimum ends.
-#[must_use = "keep it, as in `let lock = ..`: one that is dropped is released (`let _ = ..` drops it at once)"]
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// let lock = redlock.lock("invoice:42", Duration::from_secs(10)).await?;
+/// // Do the work here. The lock expires after 10 s.
+/// lock.unlock().await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Releasing the lock
+///
+/// * [`unlock`](Lock::unlock) releases the lock, and tells you whether you still held it.
+/// * Dropping the lock releases it in the background. Call [`Redlock::idle`](crate::Redlock::idle) before the
+///   program exits. Otherwise the release may never reach the servers, and the lock remains until its TTL
+///   expires.
+/// * [`forget`](Lock::forget) does not release the lock, so other clients must wait until its TTL expires.
+///
+/// If you drop a lock while a task still has its [`Lease`], the release waits until every `Lease` is dropped.
+/// This gives the task time to stop before another client acquires the lock.
+///
+/// A lock with a [`min_hold`](crate::LockRequest::min_hold) is not released before that time has passed. If
+/// you unlock or drop it earlier, its keys expire when the minimum hold ends.
+#[must_use = "dropping a lock releases it; bind it with `let lock = ..`, because `let _ = ..` drops it"]
 pub struct Lock {
     state: Share,
     ttl: Ttl,
@@ -86,15 +106,18 @@ impl Lock {
         self
     }
 
-    /// The name, without the lock manager's [`key_prefix`](crate::RedlockBuilder::key_prefix): of a lock on
-    /// one of several, the one that it is. Of a lock on several, it is the first.
+    /// Returns the lock's name without the [`key_prefix`](crate::RedlockBuilder::key_prefix).
+    ///
+    /// After [`lock_any`](crate::Redlock::lock_any), this is the name that was acquired. If the lock covers
+    /// several resources, this is the first resource's name.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
     /// let lock = redlock.lock_any(["db-1:5432", "db-2:5432"], Duration::from_secs(10)).await?;
-    /// let url = format!("postgres://{}/test", lock.name());
-    /// # drop(url);
+    /// println!("connecting to postgres://{}/test", lock.name());
     /// # Ok(())
     /// # }
     /// ```
@@ -103,84 +126,230 @@ impl Lock {
         self.state.name()
     }
 
-    /// The locked resources.
+    /// Returns the keys that the lock covers, including the
+    /// [`key_prefix`](crate::RedlockBuilder::key_prefix).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let lock = redlock.lock(["account:1", "account:2"], Duration::from_secs(10)).await?;
+    /// for key in lock.resources() {
+    ///     println!("locked {key}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn resources(&self) -> &Resources {
         &self.state.claim.resources
     }
 
-    /// The value that is stored at the keys.
+    /// Returns the random token that identifies this holder on the servers.
+    ///
+    /// Keep the token secret, because any client that knows it can release the lock. It is not the same as
+    /// the [fencing token](Lock::fence).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(lock: redlock_core::Lock) -> Result<(), redlock_core::Error> {
+    /// // The prefix is safe to log.
+    /// println!("holder {}", lock.token().prefix());
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn token(&self) -> &Token {
         &self.state.claim.token
     }
 
-    /// The fencing token, if the lock was requested with one: see
-    /// [`RedlockBuilder::fenced`](crate::RedlockBuilder::fenced) and
-    /// [`LockRequest::fenced`](crate::LockRequest::fenced). It is below 2^53, and extensions do not change
-    /// it.
+    /// Returns the lock's fencing token, or `None` if the lock was acquired without fencing.
     ///
-    /// No other lock on one of these resources ever has the same number, and every lock that is requested
-    /// after this one was won has a higher one. Send it with each write: a resource that remembers the
-    /// highest number and refuses a lower one is safe from a holder that was paused for so long that it has
-    /// lost its lock. This does not depend on clocks.
+    /// A fencing token is a number that increases each time the lock is acquired. It protects your data from
+    /// a holder that was paused for so long that its lock expired. Send the number with every read and write.
+    /// Have your data store reject any number lower than the highest one it has seen.
+    ///
+    /// Turn fencing on with [`RedlockBuilder::fenced`](crate::RedlockBuilder::fenced) or
+    /// [`LockRequest::fenced`](crate::LockRequest::fenced).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// // This in-memory value checks tokens, as your database would.
+    /// let balance = redlock_core::FencedRegister::new(100);
+    ///
+    /// let lock = redlock.lock("balance", Duration::from_secs(10)).fenced().await?;
+    /// let fence = lock.fence().expect("the lock is fenced");
+    /// if balance.write(fence, 150).is_err() {
+    ///     eprintln!("a later holder has already used the balance");
+    /// }
+    /// lock.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Ordering
+    ///
+    /// Each server keeps a counter for each resource. While the servers keep those counters, no two locks on
+    /// a resource get the same token, and a later lock always gets a higher token.
+    ///
+    /// A counter expires a day after its last use by default (see
+    /// [`fence_counter_ttl`](crate::RedlockBuilder::fence_counter_ttl)), and a server that restarts without
+    /// its data loses it too. The count then starts again from the wall clock. In that case, the order
+    /// depends on the clocks of the clients and servers being roughly right.
+    ///
+    /// A fencing token is always below 2^53. Extending the lock does not change it.
     #[must_use]
     pub fn fence(&self) -> Option<NonZeroU64> {
         self.state.fence
     }
 
-    /// Whether the lock is valid now: no other client can hold it at this instant.
+    /// Returns `true` if the lock has neither expired nor been found to be lost.
     ///
-    /// Any amount of time can pass between this call and your next step.
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(lock: redlock_core::Lock) -> Result<(), redlock_core::Error> {
+    /// for batch in 0..100 {
+    ///     if !lock.is_valid() {
+    ///         break; // Another client may hold the lock by now.
+    ///     }
+    ///     println!("processing batch {batch}");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// This method reads the local clock and sends no request. It therefore works during a network partition,
+    /// but does not notice deleted keys until the next extension.
+    ///
+    /// Your process can be paused between this check and its next step. If a late write could do harm, also
+    /// use a [fencing token](Lock::fence).
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.state.remaining().is_some()
     }
 
-    /// How long the lock stays valid without an extension: the TTL, minus the time of acquiring it, minus
-    /// clock drift. It is zero when the lock is no longer valid.
+    /// Returns how long the lock remains valid if it is not extended, or zero if it is no longer valid.
+    ///
+    /// A new lock is valid for its TTL, minus the time that acquiring it took, minus an allowance for
+    /// [clock drift](crate::RedlockBuilder::drift_factor).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(mut lock: redlock_core::Lock) -> Result<(), redlock_core::Error> {
+    /// // The next step may take up to 5 s.
+    /// if lock.remaining() < Duration::from_secs(5) {
+    ///     lock.extend(Duration::from_secs(10)).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.state.remaining().unwrap_or_default()
     }
 
-    /// The number of attempts that it took to get the lock, including the last one. Waiting for other calls
-    /// of the same lock manager is no attempt.
+    /// Returns how many attempts it took to acquire the lock, including the successful attempt.
+    ///
+    /// Waiting in the queue behind other calls of the same lock manager does not count as an attempt.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.attempts
     }
 
-    /// How long the winning attempt took, from its first request to its decision.
+    /// Returns how long the successful attempt took, from its first request until a quorum had granted the
+    /// lock.
+    ///
+    /// Earlier attempts and the delays between them are not included.
     #[must_use]
     pub fn took(&self) -> Duration {
         self.took
     }
 
-    /// The reply of each node at the moment when the last attempt won.
+    /// Returns each server's reply to the attempt that acquired the lock.
+    ///
+    /// An attempt succeeds as soon as a quorum has granted the lock. A server that had not replied by then is
+    /// listed as [`Pending`](crate::NodeOutcome::Pending).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(lock: redlock_core::Lock) -> Result<(), redlock_core::Error> {
+    /// for reply in lock.replies() {
+    ///     println!("{reply}"); // For example, "node 0: granted".
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn replies(&self) -> &[NodeReply] {
         &self.replies
     }
 
-    /// A view of the lock, for the code that it guards.
+    /// Returns a cloneable handle that lets other tasks check whether the lock is still valid.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(lock: redlock_core::Lock) -> Result<(), redlock_core::Error> {
+    /// let lease = lock.lease();
+    /// let worker = tokio::spawn(async move {
+    ///     if lease.is_valid() {
+    ///         println!("working on {}", lease.name());
+    ///     }
+    /// });
+    ///
+    /// // `unlock` does not wait for leases, so wait for the task first.
+    /// worker.await.expect("the worker panicked");
+    /// lock.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn lease(&self) -> Lease {
         Lease::new(self.state.clone())
     }
 
-    /// Extends the lock to `ttl` from now. It never shortens the lock: if its remaining validity is longer,
-    /// it requests that from the nodes.
+    /// Extends the lock so that it expires `ttl` from now.
     ///
-    /// This is one attempt, without retries. Nodes that have lost the lock's keys get them back.
+    /// To have the library extend the lock for you, use [`keep_alive`](Lock::keep_alive) instead.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let ttl = Duration::from_secs(10);
+    /// let mut lock = redlock.lock("reindex", ttl).await?;
+    /// for table in ["users", "orders"] {
+    ///     println!("reindexing {table}"); // Each step must take less than the TTL.
+    ///     lock.extend(ttl).await?;
+    /// }
+    /// lock.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// This method makes one attempt and does not retry. It never shortens the lock: if more than `ttl`
+    /// remains, the lock keeps its remaining validity.
+    ///
+    /// If a minority of the servers have lost the lock's keys, a successful extension writes the keys to
+    /// those servers again.
     ///
     /// # Errors
     ///
-    /// * [`Error::Lost`] when the validity has ended, before or meanwhile, or when the nodes report that the
-    ///   keys are gone. The lock is over: stop the work that it guards.
-    /// * [`Error::NoQuorum`] or [`Error::Rejected`] when no quorum confirmed it. The lock keeps its validity,
-    ///   so you can try again.
-    /// * [`Error::InvalidRequest`] for a TTL that is too short or too long.
+    /// * [`Error::Lost`] if the lock expired before or during the call, or if too few servers still have its
+    ///   keys. Stop the work that the lock protects.
+    /// * [`Error::NoQuorum`] or [`Error::Rejected`] if no quorum confirmed the extension. The lock keeps its
+    ///   remaining validity, so you can try again.
+    /// * [`Error::InvalidRequest`] if `ttl` is too short or too long.
     ///
     /// # Cancellation
     ///
@@ -192,16 +361,32 @@ impl Lock {
         Ok(())
     }
 
-    /// Releases the lock: one attempt, decided by a quorum.
+    /// Releases the lock, and returns whether it was still held.
     ///
-    /// If the lock has a [`min_hold`](crate::LockRequest::min_hold) that has not passed, this makes the keys
-    /// expire when the minimum ends, and returns [`UnlockOutcome::Kept`].
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(lock: redlock_core::Lock) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::UnlockOutcome;
+    ///
+    /// if lock.unlock().await? == UnlockOutcome::NotHeld {
+    ///     eprintln!("the lock was lost, so another client may have run at the same time");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// This method makes one attempt, and returns as soon as the replies of a quorum decide the outcome. It
+    /// releases the lock even if a task still has a [`Lease`], so wait for such tasks first.
+    ///
+    /// If the lock's [`min_hold`](crate::LockRequest::min_hold) has not passed yet, the lock is not released.
+    /// Its keys are set to expire when the minimum hold ends, and the result is [`UnlockOutcome::Kept`].
     ///
     /// # Errors
     ///
-    /// [`Error::NoQuorum`] or [`Error::Rejected`] when no quorum replied whether a valid lock was still held.
-    /// The lock is over all the same. On nodes that did not release it, the release is retried in the
-    /// background, until the keys have expired.
+    /// Returns [`Error::NoQuorum`] or [`Error::Rejected`] if the lock was still valid, but too few servers
+    /// replied successfully to tell whether they held it. You no longer hold the lock in that case either.
+    /// The library retries the release in the background until it succeeds or the keys have expired.
     ///
     /// # Cancellation
     ///
@@ -220,19 +405,57 @@ impl Lock {
         }
     }
 
-    /// Ends the lock without releasing it: its keys stay until their TTL ends.
+    /// Gives up the lock without releasing it, so that other clients cannot acquire it until its TTL expires.
+    ///
+    /// The lock's leases become invalid immediately.
+    ///
+    /// # Examples
+    ///
+    /// Keep the lock after a job has succeeded, so that no client repeats the job within the hour:
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// # async fn send_digest() -> bool { true }
+    /// let lock = redlock.try_lock("digest", Duration::from_secs(3600)).await?;
+    /// if send_digest().await {
+    ///     lock.forget();
+    /// } else {
+    ///     lock.unlock().await?; // Another client may try again.
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn forget(mut self) {
         self.armed = false;
         self.state.end();
         drop(self.state.take_ticket());
     }
 
-    /// Takes the lock apart, to hand it to another process, which takes it over with
-    /// [`Redlock::from_parts`](crate::Redlock::from_parts). The lock and its leases end in this process. If
-    /// no process takes it over, it ends with its TTL.
+    /// Converts the lock into plain data, so that you can transfer it to another process.
     ///
-    /// The hand-over includes only nodes that have confirmed the lock's keys. Keys that may still reach other
-    /// nodes are removed in the background.
+    /// The other process takes the lock over with [`Redlock::from_parts`](crate::Redlock::from_parts). The
+    /// lock is not released in between. If no process takes it over, it expires at the end of its TTL.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let lock = redlock.lock("import", Duration::from_secs(30)).await?;
+    /// let parts = lock.into_parts();
+    ///
+    /// // In the process that has received `parts`:
+    /// let lock = redlock.from_parts(&parts).await?;
+    /// lock.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The lock's leases in this process become invalid immediately.
+    ///
+    /// The transfer covers only the servers that have confirmed the lock. If a request to another server is
+    /// still unanswered, any keys that it creates are removed in the background.
     #[must_use]
     pub fn into_parts(mut self) -> LockParts {
         self.armed = false;
@@ -291,14 +514,16 @@ impl Drop for Lock {
     }
 }
 
-/// Whether the lock was still held when it was unlocked, and whether it is held on.
+/// The result of releasing a lock, which tells you whether you held the lock until the end.
+///
+/// [`Lock::unlock`] has an example.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum UnlockOutcome {
-    /// A quorum of nodes held the lock until now.
+    /// A quorum of the servers still held the lock, and has now released it.
     Released,
-    /// No quorum held it any more: it had lapsed, or its keys were deleted. Another client may have held it
-    /// meanwhile.
+    /// The lock had already been lost, because it expired or its keys were deleted. Another client may have
+    /// held it in the meantime.
     NotHeld,
     /// The lock still excludes other clients, because its [`min_hold`](crate::LockRequest::min_hold) has not
     /// passed. The keys expire when the minimum ends, even if this process exits.
@@ -314,47 +539,79 @@ pub enum UnlockOutcome {
     Deferred,
 }
 
-/// A lock that is held, but not by this process. Anyone who knows its token can take, extend and release the
-/// lock, so treat it as a secret. One process can take it over.
+/// The data that a process needs to take over a lock from another process.
 ///
-/// Between versions, send it as text, such as JSON: a binary format has no names for fields that are new.
+/// [`Lock::into_parts`] creates this value, and [`Redlock::from_parts`](crate::Redlock::from_parts) turns it
+/// back into a lock. If several processes receive the same parts, at most one of them acquires the lock.
+///
+/// Treat the parts as a secret. They contain the lock's token, and any client that knows the token can take
+/// over, extend or release the lock.
+///
+/// With the `serde` feature, you can serialize the parts. If the two processes may run different versions of
+/// this library, choose a format that names its fields, such as JSON. A format without field names cannot
+/// handle fields that a later version adds.
 #[derive(Clone, PartialEq, Eq)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct LockParts {
-    /// The names of the resources.
+    /// The keys that the lock covers, including any key prefix.
     pub resources: Vec<String>,
-    /// The value at their keys.
+    /// The token that is stored in the lock's keys.
     pub token: Token,
-    /// The last TTL of the lock.
+    /// The TTL with which the lock was last acquired or extended.
     pub ttl: Duration,
-    /// The remaining validity when the lock was taken apart. Taking the lock over does not shorten it. The
-    /// default is zero.
+    /// The validity that remained when [`Lock::into_parts`] was called. If it is longer than `ttl`, the new
+    /// holder requests this validity instead, so that a transfer never shortens the lock. The default is
+    /// zero.
     #[cfg_attr(feature = "serde", serde(default))]
     pub remaining: Duration,
-    /// The longest TTL that was requested from a node: how long a key may still live. The default is `ttl`.
+    /// The longest TTL that was ever requested for this lock, which limits how long its keys can remain on a
+    /// server. The default is `ttl`.
     #[cfg_attr(feature = "serde", serde(default))]
     pub longest_ttl: Duration,
-    /// The rest of [`max_hold`](crate::LockRequest::max_hold) when the lock was taken apart. It is the bound
-    /// after the hand-over. The default is `None`: no bound.
+    /// How much of the [`max_hold`](crate::LockRequest::max_hold) remained when [`Lock::into_parts`] was
+    /// called. It becomes the new holder's maximum hold time. The default is `None`, which means no limit.
     #[cfg_attr(feature = "serde", serde(default))]
     pub max_hold: Option<Duration>,
-    /// The rest of [`min_hold`](crate::LockRequest::min_hold) when the lock was taken apart. It counts on
-    /// from the hand-over. The default is `None`: the lock may be released at any time.
+    /// How much of the [`min_hold`](crate::LockRequest::min_hold) remained when [`Lock::into_parts`] was
+    /// called. It counts from the moment of the takeover. The default is `None`, which means that the lock
+    /// can be released at any time.
     #[cfg_attr(feature = "serde", serde(default))]
     pub min_hold: Option<Duration>,
-    /// The [fencing token](Lock::fence), which stays the same after the hand-over. The default is `None`: the
-    /// lock has none.
+    /// The lock's [fencing token](Lock::fence), which the new holder keeps. The default is `None`, which
+    /// means that the lock is not fenced.
     #[cfg_attr(feature = "serde", serde(default))]
     pub fence: Option<NonZeroU64>,
-    /// Whether it is a [shared](crate::LockRequest::shared) lock. The default is `false`.
+    /// Whether the lock is a [shared](crate::LockRequest::shared) (read) lock. The default is `false`.
     #[cfg_attr(feature = "serde", serde(default))]
     pub shared: bool,
 }
 
 impl LockParts {
-    /// The parts of a lock of another library, or of a stored one: its resources, the value at their keys,
-    /// and its new TTL. The other fields have their defaults.
+    /// Creates the parts of an existing lock from its keys, its token and the TTL that it should get.
+    ///
+    /// Use this to take over a lock that another Redlock library acquired. A process that has saved its token
+    /// can also use it to take its own lock back after a restart.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(
+    /// #     redlock: redlock_core::Redlock, saved_token: &str,
+    /// # ) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::{LockParts, Token};
+    ///
+    /// let token: Token = saved_token.parse().expect("the saved token is valid");
+    /// let parts = LockParts::new("import", token, Duration::from_secs(30));
+    /// let lock = redlock.from_parts(&parts).await?;
+    /// // The lock now has a new token. Save `lock.token()` for the next restart.
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The names in `resources` must include any [`key_prefix`](crate::RedlockBuilder::key_prefix). All other
+    /// fields get their default values.
     #[must_use]
     pub fn new(resources: impl Into<Resources>, token: Token, ttl: Duration) -> Self {
         let resources = resources.into().as_slice().to_vec();

@@ -4,28 +4,67 @@ use std::{borrow::Cow, fmt, iter::Map, slice, sync::Arc};
 
 use crate::{invalid::InvalidRequest, text::Excerpt};
 
-/// The resources of one lock, in the caller's order. Each name is the key on every node, byte for byte,
-/// behind the lock manager's [`key_prefix`](crate::RedlockBuilder::key_prefix) if it has one. The resources
-/// of a lock, of an error and of [`LockParts`](crate::LockParts) are the keys themselves.
+/// The names of the resources that one lock covers, in the order in which you gave them.
 ///
-/// It converts from one name (`"a"`, `String`, `Box<str>`, `Arc<str>`, `Cow<str>` or a reference to one), and
-/// from several in an array, a slice or a vector: `["a", "b"]`, `&names`, `&names[..]`. By reference, they
-/// may be of any of these types; by value, of those that convert into `String`, which `&&str` and `Arc<str>`
-/// do not.
+/// You rarely create this type yourself, because methods such as [`Redlock::lock`](crate::Redlock::lock)
+/// accept anything that converts into it. Clones are cheap.
 ///
-/// A request with no name, an empty one or a duplicate fails with [`InvalidRequest`] before anything is sent.
-/// Clones are cheap.
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// let ttl = Duration::from_secs(10);
+/// let one = redlock.lock("account:1", ttl).await?;
+/// let two = redlock.lock(["account:2", "account:3"], ttl).await?;
+///
+/// let names: Vec<String> = (4..8).map(|id| format!("account:{id}")).collect();
+/// let many = redlock.lock(&names, ttl).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Names and keys
+///
+/// Each name is used unchanged as the key on every server, after the manager's
+/// [`key_prefix`](crate::RedlockBuilder::key_prefix) if there is one. The resources that a lock, an error or
+/// [`LockParts`](crate::LockParts) reports are the full keys, including the prefix.
+///
+/// A call fails with [`InvalidRequest`] if it has no names, an empty name or a repeated name. Nothing is sent
+/// to the servers in that case.
+///
+/// # Conversions
+///
+/// * A single name can be a `&str`, `String`, `Box<str>`, `Arc<str>` or `Cow<str>`, or a reference to one of
+///   these.
+/// * A borrowed array, slice or vector can contain any of those types.
+/// * An owned array or vector must contain a type that converts into `String`. `&&str` and `Arc<str>` do not,
+///   so pass a collection of those by reference.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Resources(Arc<[String]>);
 
 impl Resources {
-    /// The names.
+    /// Returns the names as a slice.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let resources = redlock_core::Resources::from(["b", "a"]);
+    /// assert_eq!(resources.as_slice(), ["b", "a"]);
+    /// ```
     #[must_use]
     pub fn as_slice(&self) -> &[String] {
         &self.0
     }
 
-    /// The names, one by one.
+    /// Returns an iterator over the names.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let resources = redlock_core::Resources::from(["b", "a"]);
+    /// assert!(resources.iter().any(|name| name == "a"));
+    /// ```
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
@@ -55,14 +94,15 @@ impl Resources {
     }
 }
 
-/// As `Display`, in brackets.
+/// Prints the same text as `Display`, in square brackets.
 impl fmt::Debug for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "[{self}]")
     }
 }
 
-/// `"a"`, or `"a", "b" and 3 more`. A name that is very long is cut.
+/// Prints the first four names in quotes, followed by a count of the rest, as in
+/// `"a", "b", "c", "d" and 2 more`. Very long names are truncated.
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (position, name) in self.0.iter().take(SHOWN).enumerate() {

@@ -9,7 +9,7 @@ use std::{
 /// `Debug` as `Display`: an error that leaves `main` is printed with it.
 macro_rules! debug_as_display {
     ($($Error:ty),*) => {$(
-        /// As `Display`.
+        /// Prints the same text as `Display`.
         impl ::std::fmt::Debug for $Error {
             fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
                 ::std::fmt::Display::fmt(self, f)
@@ -156,7 +156,7 @@ mod tests {
             r#"Contended("a" (1 attempt; a: refused; node 1: refused; node 2: refused))"#,
             r#""a" is held by another call of this `Redlock`, 01234567 (1 attempt; a: refused; node 1: refused; node 2: refused)"#,
             &format!(r#"NoQuorum("b" {no_quorum})"#),
-            &format!(r#"no quorum of nodes for "b" {no_quorum}"#),
+            &format!(r#"could not get a quorum of servers for "b" {no_quorum}"#),
             r#"LockParts { resources: ["a"], token: Token(01234567…), ttl: 10s, remaining: 9.898s, .. }"#,
         ];
         assert_eq!(printed("a").await, expected);

@@ -6,19 +6,35 @@ use crate::token::entropy::Draw;
 
 pub(crate) mod entropy;
 
-/// The value that a round writes at each of its keys: only a client that knows it can extend or release them.
+/// The random value that is stored in a lock's keys and identifies the holder.
 ///
-/// New tokens are 160 random bits as 40 lower-case hex digits. [`FromStr`] accepts tokens of other
-/// implementations when they are 32 to 128 ASCII hex digits (at least 128 bits).
+/// Only a client that knows the token can extend or release the lock. Each attempt to acquire a lock uses a
+/// new token of 160 random bits, written as 40 lowercase hex digits. This token is not the same as a
+/// [fencing token](crate::Lock::fence).
 ///
-/// `Debug` shows the [prefix](Self::prefix) only: anyone who reads a whole token in a log can release the
-/// lock.
+/// To keep tokens out of logs, `Debug` prints only the [prefix](Self::prefix).
+///
+/// # Examples
+///
+/// You can parse a token that you saved, or that another Redlock library created. It must consist of 32 to
+/// 128 ASCII hex digits, which is at least 128 bits.
+///
+/// ```
+/// use redlock_core::Token;
+///
+/// let token: Token = "00112233445566778899aabbccddeeff".parse()?;
+/// assert_eq!(token.prefix(), "00112233");
+/// assert!("secret".parse::<Token>().is_err());
+/// # Ok::<(), redlock_core::InvalidToken>(())
+/// ```
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Token(Arc<str>);
 
 impl Token {
-    /// How many digits of a token may be shown: enough to distinguish holders, and too few to extend or
-    /// release with, since three quarters of the shortest token stay hidden.
+    /// The number of digits in a token's [prefix](Self::prefix).
+    ///
+    /// The prefix is long enough to tell holders apart. It is safe to show, because at least three quarters
+    /// of the token remain hidden.
     pub const PREFIX_LEN: usize = 8;
 
     /// Generates a new token. `now`: the wall clock.
@@ -56,14 +72,17 @@ impl Token {
         found.then_some(cut)
     }
 
-    /// The token's first [`PREFIX_LEN`](Self::PREFIX_LEN) digits: what errors, events and `inspect` show of
-    /// it.
+    /// Returns the first [`PREFIX_LEN`](Self::PREFIX_LEN) digits of the token, which are safe to log.
+    ///
+    /// Errors, events and `inspect` identify a holder by this prefix.
     #[must_use]
     pub fn prefix(&self) -> &str {
         &self.0[..Self::PREFIX_LEN]
     }
 
-    /// The whole token as it is stored at the keys.
+    /// Returns the whole token, as it is stored on the servers.
+    ///
+    /// Do not log this value, because any client that knows it can release the lock.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -99,9 +118,9 @@ impl<'de> serde::Deserialize<'de> for Token {
     }
 }
 
-/// The text is not a token: 32 to 128 ASCII hex digits.
+/// The error from parsing a [`Token`] from text that does not consist of 32 to 128 ASCII hex digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a token is 32 to 128 ASCII hex digits")]
+#[error("a token must consist of 32 to 128 ASCII hex digits")]
 pub struct InvalidToken;
 
 /// What a key that readers share begins with: as long as a token's prefix, and no token. Other clients see

@@ -8,20 +8,26 @@ use crate::{
     text::{Excerpt, with_sources},
 };
 
-/// One node's reply in a round.
+/// One server's reply to an attempt to acquire, extend or release a lock.
+///
+/// [`Lock::replies`](crate::Lock::replies) lists the replies to a successful attempt, and
+/// [`Error::report`](crate::Error::report) has the replies to a failed attempt.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NodeReply {
-    /// The node's position in the builder, from 0.
+    /// The server's position in the order in which the servers were added to the builder, starting at 0.
     pub node: usize,
-    /// The node's [name](crate::LockBackend::name), if it has one.
+    /// The server's [name](crate::LockBackend::name), if its backend provides one.
     pub name: Option<Arc<str>>,
-    /// Its outcome.
+    /// What the server replied, or why there is no reply.
     pub outcome: NodeOutcome,
-    /// Its counter for the [fencing token](crate::Lock::fence), if it granted a lock that has one. With several
-    /// resources it is the highest of theirs. A quorum of nodes has the token; others may have another number.
+    /// The server's counter for [fencing tokens](crate::Lock::fence), if the server granted a fenced lock.
+    ///
+    /// For a lock on several resources, this is the highest of their counters. The counters of a quorum equal
+    /// the lock's fencing token, but the remaining servers may report a different number.
     pub fence: Option<NonZeroU64>,
-    /// Who holds a resource there, if it refused an attempt to lock, and says so.
+    /// The client that holds the lock on this server, if the server refused to grant the lock and identified
+    /// the holder.
     pub holder: Option<HolderPrefix>,
 }
 
@@ -34,29 +40,31 @@ impl fmt::Display for NodeReply {
     }
 }
 
-/// The outcome of one request to one node.
+/// The result of one request to one server.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NodeOutcome {
-    /// The node holds the keys for this lock.
+    /// The server has stored or extended the lock's keys.
     #[error("granted")]
     Granted,
-    /// The node refused: a key holds another token, or, when extending, none.
+    /// The server refused the request, because another client holds one of the keys. A server also refuses an
+    /// extension if a key no longer exists.
     #[error("refused")]
     Refused,
-    /// The node has removed the keys.
+    /// The server has released the lock by removing its keys.
     #[error("removed")]
     Removed,
-    /// The node no longer held all of the keys for this lock.
+    /// The server was asked to release the lock, but no longer had all of the lock's keys.
     #[error("not held")]
     NotHeld,
-    /// The node did not reply, or replied with an error.
+    /// The server did not reply, or replied with an error.
     #[error("{}", with_sources(.0))]
     Failed(BackendError),
-    /// The node granted after the validity had ended, which does not count.
+    /// The server granted the request after the lock's validity had ended, so its vote does not count.
     #[error("replied too late")]
     Late,
-    /// The round was decided before the node replied.
+    /// The server had not replied yet when the attempt ended, usually because the other servers had already
+    /// decided the result.
     #[error("still pending")]
     Pending,
 }

@@ -13,20 +13,42 @@ use crate::{
     runtime::BoxFuture,
 };
 
-/// A lock that is extended in the background, a third to a half of its TTL after the last extension. While an
-/// extension fails, it is retried every tenth of the TTL, until one succeeds or the validity has ended. All
-/// of this comes earlier when clock drift takes more than a third of the TTL.
+/// A guard that extends a lock in the background until you unlock or drop it.
 ///
-/// The moment is random each time, so that locks taken together are not extended together. When a process
-/// holds so many locks that extensions fall behind, the nearest deadlines go first.
+/// [`Lock::keep_alive`] creates the guard. Dropping the guard drops the lock, which
+/// [releases it in the background](Lock#releasing-the-lock).
 ///
-/// One background task extends all the locks that a lock manager keeps alive on a runtime. It starts with
-/// the first guard and ends with the last one. Dropping the guard drops the lock: see [`Lock`] for what that
-/// means at the end of a program.
+/// # Examples
 ///
-/// A lock with a [`min_hold`](crate::LockRequest::min_hold) is extended as often, by what is left of the
-/// minimum where that is longer than the TTL: so a server that has lost its keys gets them back.
-#[must_use = "keep it, as in `let lock = ..`: one that is dropped is released (`let _ = ..` drops it at once)"]
+/// ```
+/// # use std::time::Duration;
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// # async fn work() {}
+/// let guard = redlock.lock("backup", Duration::from_secs(10)).await?.keep_alive();
+/// tokio::select! {
+///     () = work() => println!("the work finished"),
+///     () = guard.lost() => eprintln!("the lock was lost, so the work was cancelled"),
+/// }
+/// guard.unlock().await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # When the lock is extended
+///
+/// The lock is extended at intervals of between a third and a half of its TTL. The intervals are random, so
+/// that locks that were acquired together are not all extended together. A failed extension is retried after
+/// 10% of the TTL, until an extension succeeds or the lock expires. These intervals are shorter if the
+/// allowance for clock drift exceeds a third of the TTL.
+///
+/// A lock with a long [`min_hold`](crate::LockRequest::min_hold) is extended just as often, because an
+/// extension also restores the keys on a server that has lost them. Such an extension covers the rest of the
+/// minimum hold if that is longer than the TTL.
+///
+/// Each lock manager uses one background task per runtime for all its guards. The task starts with the first
+/// guard and ends with the last. If the task falls behind, it first extends the locks that are closest to
+/// expiring.
+#[must_use = "dropping a lock releases it; bind it with `let lock = ..`, because `let _ = ..` drops it"]
 pub struct KeepAlive {
     /// Dropped first: a lock that is being released is not extended.
     _entry: ExtenderEntry,
@@ -46,19 +68,48 @@ impl KeepAlive {
         Self { _entry: entry, lock }
     }
 
-    /// A view of the lock, for the code that it guards.
+    /// Returns a cloneable handle that lets other tasks check whether the lock is still valid.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(guard: redlock_core::KeepAlive) -> Result<(), redlock_core::Error> {
+    /// let lease = guard.lease();
+    /// tokio::spawn(async move {
+    ///     lease.lost().await;
+    ///     println!("{} is no longer locked", lease.name());
+    /// });
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn lease(&self) -> Lease {
         self.lock.lease()
     }
 
-    /// The lock's fencing token, see [`Lock::fence`].
+    /// Returns the lock's fencing token, or `None` if the lock was acquired without fencing.
+    ///
+    /// [`Lock::fence`] explains how to use the token.
     #[must_use]
     pub fn fence(&self) -> Option<NonZeroU64> {
         self.lock.fence()
     }
 
-    /// Whether the lock is valid now, see [`Lock::is_valid`].
+    /// Returns `true` if the lock has neither expired nor been found to be lost.
+    ///
+    /// This method sends no request, and has the same limits as [`Lock::is_valid`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(guard: redlock_core::KeepAlive) -> Result<(), redlock_core::Error> {
+    /// # async fn process_next_item() {}
+    /// while guard.is_valid() {
+    ///     process_next_item().await;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.lock.is_valid()
@@ -72,28 +123,99 @@ impl KeepAlive {
         self.lock.remaining()
     }
 
-    /// Completes when the lock is lost, see [`Lease::lost`].
+    /// Waits until the lock is lost.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(guard: redlock_core::KeepAlive) -> Result<(), redlock_core::Error> {
+    /// # async fn lead() {}
+    /// tokio::select! {
+    ///     () = lead() => {}
+    ///     () = guard.lost() => eprintln!("this process is no longer the leader"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// This method completes when the validity ends, even during a network partition. It completes earlier if
+    /// an extension finds that the servers no longer have the lock's keys.
+    ///
+    /// # Cancellation
+    ///
+    /// Dropping the future has no effect on the lock.
     pub async fn lost(&self) {
         self.lock.state().ended().await;
     }
 
-    /// Stops extending and returns the lock.
+    /// Stops extending the lock, and returns the lock without releasing it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(guard: redlock_core::KeepAlive) -> Result<(), redlock_core::Error> {
+    /// let lock = guard.stop();
+    /// println!("the lock expires in {:.1?}", lock.remaining());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn stop(self) -> Lock {
         self.lock
     }
 
-    /// Stops extending and releases the lock.
+    /// Stops extending the lock, releases it, and returns whether it was still held.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(guard: redlock_core::KeepAlive) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::UnlockOutcome;
+    ///
+    /// if guard.unlock().await? == UnlockOutcome::NotHeld {
+    ///     eprintln!("the lock was lost, so another client may have run at the same time");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// This method releases the lock even if a task still has a [`Lease`], so wait for such tasks first.
+    /// [`Lock::unlock`] describes what happens to a lock with a minimum hold time.
     ///
     /// # Errors
     ///
-    /// As [`Lock::unlock`].
+    /// Returns [`Error::NoQuorum`] or [`Error::Rejected`] if the lock was still valid, but too few servers
+    /// replied successfully to tell whether they held it. The library then retries the release in the
+    /// background.
+    ///
+    /// # Cancellation
+    ///
+    /// Dropping the future releases the lock in the background.
     pub async fn unlock(self) -> Result<UnlockOutcome, Error> {
         self.stop().unlock().await
     }
 }
 
 impl Lock {
-    /// Extends the lock in the background until the guard is dropped: see [`KeepAlive`].
+    /// Starts extending the lock in the background, and returns a guard that holds the lock.
+    ///
+    /// Use this when you cannot predict how long the work will take. The extensions continue until you unlock
+    /// or drop the guard, the lock is lost, or its [`max_hold`](crate::LockRequest::max_hold) has passed.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// # async fn copy_everything() {}
+    /// let guard = redlock.lock("backup", Duration::from_secs(10)).await?.keep_alive();
+    /// copy_everything().await; // This may take longer than 10 s.
+    /// guard.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The guard does not stop your work if the lock is lost. Wait for [`KeepAlive::lost`] alongside the
+    /// work, or use [`Redlock::using`](crate::Redlock::using), which cancels the work for you.
     pub fn keep_alive(self) -> KeepAlive {
         KeepAlive::new(self)
     }

@@ -23,11 +23,38 @@ use crate::{
     telemetry::{Call, Kind, LockTelemetry, Loss, Outcome},
 };
 
-/// A view of a lock, for the code that works under it. Clones are cheap.
+/// A cloneable handle that tells the code working under a lock whether the lock is still valid.
 ///
-/// Give a clone to each thread and task that the work starts, and let it end when the lease is over. When a
-/// lock is dropped, its leases are over at once, but nobody else gets the lock before the last of them has
-/// been dropped, too, or the TTL has ended: until then, somebody may still be at work.
+/// [`Redlock::using`](crate::Redlock::using) passes a lease to its closure, and
+/// [`Lock::lease`](crate::Lock::lease) returns one for any lock. Clones are cheap. Give a clone to each
+/// thread or task that the work starts, and have that thread or task stop when the lease becomes invalid.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// let job = redlock.using("export", Duration::from_secs(10), |lease| {
+///     // `using` cannot cancel blocking code, so the thread checks the lease itself.
+///     tokio::task::spawn_blocking(move || {
+///         for page in 0..1000 {
+///             if !lease.is_valid() {
+///                 break;
+///             }
+///             println!("exporting page {page}");
+///         }
+///     })
+/// });
+/// job.await?.expect("the export panicked");
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Leases delay the release of a dropped lock
+///
+/// Dropping a lock invalidates its leases immediately, but the tasks that have them may still be working.
+/// Other clients therefore cannot acquire the lock until every `Lease` is dropped or the TTL expires. An
+/// explicit [`unlock`](crate::Lock::unlock) does not wait for leases.
 #[derive(Clone)]
 pub struct Lease {
     state: Share,
@@ -38,39 +65,104 @@ impl Lease {
         Self { state }
     }
 
-    /// Whether the lock is valid now, see [`Lock::is_valid`](crate::Lock::is_valid).
+    /// Returns `true` if the lock has not expired, been released or been found to be lost.
+    ///
+    /// This method sends no request, and has the same limits as [`Lock::is_valid`](crate::Lock::is_valid).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(lease: redlock_core::Lease) -> Result<(), redlock_core::Error> {
+    /// # fn process_next_item() {}
+    /// while lease.is_valid() {
+    ///     process_next_item();
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.state.remaining().is_some()
     }
 
-    /// How long the lock stays valid without another extension, see
-    /// [`Lock::remaining`](crate::Lock::remaining).
+    /// Returns how long the lock remains valid without another extension, or zero if it is no longer valid.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(lease: redlock_core::Lease) -> Result<(), redlock_core::Error> {
+    /// # async fn query() {}
+    /// // Do not wait for the query for longer than the lock is known to be valid.
+    /// if tokio::time::timeout(lease.remaining(), query()).await.is_err() {
+    ///     eprintln!("the query took too long");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.state.remaining().unwrap_or_default()
     }
 
-    /// The name, see [`Lock::name`](crate::Lock::name).
+    /// Returns the lock's name without the [`key_prefix`](crate::RedlockBuilder::key_prefix).
+    ///
+    /// After [`lock_any`](crate::Redlock::lock_any), this is the name that was acquired. If the lock covers
+    /// several resources, this is the first resource's name.
     #[must_use]
     pub fn name(&self) -> &str {
         self.state.name()
     }
 
-    /// The locked resources.
+    /// Returns the keys that the lock covers, including the
+    /// [`key_prefix`](crate::RedlockBuilder::key_prefix).
     #[must_use]
     pub fn resources(&self) -> &Resources {
         &self.state.claim.resources
     }
 
-    /// The lock's fencing token, see [`Lock::fence`](crate::Lock::fence).
+    /// Returns the lock's fencing token, or `None` if the lock was acquired without fencing.
+    ///
+    /// [`Lock::fence`](crate::Lock::fence) explains how to use the token.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(
+    /// #     lease: redlock_core::Lease, balance: redlock_core::FencedRegister<u32>,
+    /// # ) -> Result<(), redlock_core::Error> {
+    /// let fence = lease.fence().expect("the lock is fenced");
+    /// if balance.write(fence, 150).is_err() {
+    ///     eprintln!("a later holder has already used the balance");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn fence(&self) -> Option<NonZeroU64> {
         self.state.fence
     }
 
-    /// Completes when the lock is lost or released: no later than its validity ends, whatever the network
-    /// does.
+    /// Waits until the lock is lost or released.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn example(lease: redlock_core::Lease) -> Result<(), redlock_core::Error> {
+    /// # async fn work() {}
+    /// tokio::select! {
+    ///     () = work() => println!("the work finished"),
+    ///     () = lease.lost() => eprintln!("the lock is no longer held, so the work was cancelled"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// This method uses a local timer, so it completes when the validity ends even during a network
+    /// partition. It sends no request, so it does not notice deleted keys until the next extension.
+    ///
+    /// # Cancellation
+    ///
+    /// Dropping the future has no effect on the lock.
     pub async fn lost(&self) {
         self.state.ended().await;
     }

@@ -142,7 +142,8 @@ impl Request {
                 };
                 if node.is_left_behind(nodes, quorum) {
                     ledger.leave_out(position);
-                    let message = "not asked: too many requests wait";
+                    let message =
+                        "request not sent: too many earlier requests to this server are still unanswered";
                     return Err(NodeOutcome::Failed(BackendError::new(BackendErrorKind::Transient, message)));
                 }
                 ledger.begin_write(position);

@@ -218,6 +218,6 @@ impl Votes {
 /// Why a node has no vote when its server has voted over another node.
 fn same_server(other: &NodeReply) -> BackendError {
     let other = other.name.as_deref().map_or_else(|| format!("node {}", other.node), ToOwned::to_owned);
-    let message = format!("the same server as {other}, which has voted: each node needs a server of its own");
+    let message = format!("the same server as {other}, which has already voted; list each server only once");
     BackendError::new(BackendErrorKind::Rejected, message)
 }

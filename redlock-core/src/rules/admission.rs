@@ -66,8 +66,8 @@ impl Admission {
             Ok(uptime) if uptime >= max_ttl => Ok(()),
             Ok(uptime) => {
                 let message = format!(
-                    "its server has been running for {}, and may have forgotten locks from before: it votes \
-                     after {}",
+                    "the server started only {} ago and may have lost earlier locks; it can vote once it has \
+                     been running for {}",
                     readable(uptime),
                     readable(max_ttl)
                 );
@@ -77,7 +77,10 @@ impl Admission {
                 if self.unknown_uptime_votes {
                     return Ok(());
                 }
-                let message = format!("{}, or build with `unknown_uptime_votes()`", error.message());
+                let message = format!(
+                    "{}; to let the server vote anyway, build the manager with `unknown_uptime_votes()`",
+                    error.message()
+                );
                 Err(BackendError::new(BackendErrorKind::Rejected, message))
             }
             Err(error) => Err(error),
@@ -88,7 +91,8 @@ impl Admission {
         let rejected = |message| Err(BackendError::new(BackendErrorKind::Rejected, message));
         let Some(server) = server.filter(|server| server.role.is_some()) else {
             return rejected(
-                "it is not known whether its server is safe: it does not reveal its role".into(),
+                "cannot check that the server is safe because its role is unknown; for Redis, grant +info to \
+                 the user".into(),
             );
         };
         match self.risks(server).next() {
@@ -150,8 +154,8 @@ mod tests {
         let check = |uptime| guarded().check(|| Ok(uptime), None).map_err(|error| error.to_string());
         let says = |ran: &str| {
             Err(format!(
-                "transient: its server has been running for {ran}, and may have forgotten locks from before: \
-                 it votes after 30 s"
+                "transient: the server started only {ran} ago and may have lost earlier locks; it can vote \
+                 once it has been running for 30 s"
             ))
         };
         assert_eq!(check(Duration::ZERO), says("0 ms"));
@@ -167,7 +171,11 @@ mod tests {
         use BackendErrorKind::{Rejected, Transient};
 
         let error = guarded().check(|| failed(Rejected), None).unwrap_err();
-        assert_eq!(error.to_string(), "rejected: ask for it, or build with `unknown_uptime_votes()`");
+        assert_eq!(
+            error.to_string(),
+            "rejected: ask for it; to let the server vote anyway, build the manager with \
+             `unknown_uptime_votes()`"
+        );
         let chosen = Admission { unknown_uptime_votes: true, ..guarded() };
         assert!(chosen.check(|| failed(Rejected), None).is_ok());
         // What will be known soon is waited for, and what is known counts.
@@ -187,7 +195,7 @@ mod tests {
         let (kind, message) = check(Some(&replica)).unwrap_err();
         assert_eq!((kind, message), (BackendErrorKind::Rejected, ServerRisk::IsReplica.to_string()));
         for unknown in [None, Some(&ServerInfo::default())] {
-            assert!(check(unknown).unwrap_err().1.contains("not known"), "{unknown:?}");
+            assert!(check(unknown).unwrap_err().1.contains("role is unknown"), "{unknown:?}");
         }
     }
 

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use crate::invalid::{ConfigError, InvalidRequest};
 
-/// The longest TTL, 100 years: more than any lock needs, and within what every server and every clock can add
-/// to its current time.
+/// The longest TTL that a lock can have, which is 100 years.
+///
+/// The limit ensures that adding a TTL to the current time cannot overflow on a server or in the client. To
+/// set a lower limit, use [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl).
 pub const MAX_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// A TTL as nodes count it: whole milliseconds, at most [`MAX_TTL`].

@@ -6,15 +6,29 @@ use std::{
 #[cfg(feature = "tokio")]
 use super::tokio::Own;
 
-/// A value that lives on a runtime, such as a connection with its task, for authors of a
-/// [`LockBackend`](crate::LockBackend): one for each runtime of tokio (with the feature `tokio`), and one for
-/// all others.
+/// A container that keeps a separate value, such as a connection, for each tokio runtime.
 ///
-/// A value stands still while nobody drives its runtime, or while all threads of that compute, and callers on
-/// another runtime would wait for it. It is dropped with its runtime.
+/// This type is for authors of a [`LockBackend`](crate::LockBackend). A connection makes progress only while
+/// the runtime that opened it does. If two runtimes shared a connection, callers on one runtime would stall
+/// whenever the other runtime was blocked or not being driven.
 ///
-/// On a thread outside of tokio, the value is that of a multi-thread runtime, if one has a value. So a
-/// program with one runtime has one value, whichever thread calls.
+/// # Examples
+///
+/// ```
+/// use redlock_core::PerRuntime;
+///
+/// #[derive(Default)]
+/// struct Connection;
+///
+/// let connections = PerRuntime::new(Connection::default);
+/// let connection = connections.get(); // The connection for the caller's runtime.
+/// ```
+///
+/// Each runtime's value is dropped when that runtime shuts down.
+///
+/// A caller outside tokio gets the value of a multi-thread runtime, if such a value exists. A program with
+/// one multi-thread runtime therefore needs only one value, whichever thread calls. Otherwise, all callers
+/// outside tokio share one additional value. Without the `tokio` feature, that shared value is the only one.
 pub struct PerRuntime<T> {
     make: Box<dyn Fn() -> T + Send + Sync>,
     shared: OnceLock<Arc<T>>,
@@ -23,7 +37,9 @@ pub struct PerRuntime<T> {
 }
 
 impl<T: Send + Sync + 'static> PerRuntime<T> {
-    /// Each value comes from `make`, at its first use. `make` must not use this itself.
+    /// Creates a container that calls `make` the first time that each runtime needs a value.
+    ///
+    /// `make` must not call [`get`](Self::get) on the same container, because that can deadlock.
     pub fn new(make: impl Fn() -> T + Send + Sync + 'static) -> Self {
         Self {
             make: Box::new(make),

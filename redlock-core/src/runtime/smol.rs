@@ -6,22 +6,38 @@ use smol::Timer;
 use super::suspend::suspended_time;
 use super::{BoxFuture, Runtime, after_first_step};
 
-/// Runs on smol: its timers, and its global executor for background tasks.
+/// The [`Runtime`] for smol, which uses smol's timers and its global executor.
 ///
-/// The global executor has threads of its own (`SMOL_THREADS`, one by default). So locks can be polled,
-/// extended and dropped on any thread and under any executor, and background work continues while the caller
-/// blocks. On Linux and Android the clock also counts the time in which the machine was suspended; on macOS
-/// and the BSDs it stands still meanwhile.
+/// The global executor has its own threads (one by default, or as many as `SMOL_THREADS` says). You can
+/// therefore use and drop locks on any thread and under any executor. Background work continues even while
+/// your own thread is blocked.
 ///
-/// Timers stand still during a suspension. So after a resume, `is_valid` and `remaining` are right at once,
-/// but extensions, and tasks that wait for the loss of a lock, may be late by a tenth of their wait, or a
-/// second if that is longer. No clock counts the time for which a host has paused its virtual machine.
+/// # Examples
+///
+/// ```
+/// use redlock_core::{MemoryBackend, Redlock, SmolRuntime};
+///
+/// let servers = [(); 3].map(|()| MemoryBackend::new(SmolRuntime::new()));
+/// let redlock = Redlock::builder(SmolRuntime::new()).nodes(servers).build()?;
+/// # Ok::<(), redlock_core::ConfigError>(())
+/// ```
+///
+/// # Suspended machines
+///
+/// On Linux and Android, the clock includes any time for which the machine was suspended. After a resume,
+/// `is_valid` and `remaining` are therefore correct immediately. On macOS and the BSDs, the clock stops
+/// during a suspension, so an expired lock can look valid afterwards. No clock includes the time for which a
+/// host has paused a virtual machine.
+///
+/// Timers stop during a suspension on every system. Even with a correct clock, an extension or a wait for
+/// `lost()` may therefore be late after a resume. The delay is at most 10% of the wait, or one second if that
+/// is longer.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct SmolRuntime;
 
 impl SmolRuntime {
-    /// The runtime. All of them share smol's executor.
+    /// Creates a `SmolRuntime`. All instances share smol's global executor.
     #[must_use]
     pub fn new() -> Self {
         Self

@@ -13,34 +13,60 @@ mod values;
 pub(crate) use self::own::Origin;
 pub(super) use self::values::Own;
 
-/// Runs on tokio. It needs tokio runtimes with an enabled time driver (`enable_time` or `enable_all`);
-/// [`RedlockBuilder::build`](crate::RedlockBuilder::build) fails without.
+/// The [`Runtime`] for tokio.
+///
+/// The tokio runtime must have its time driver enabled with `enable_time` or `enable_all`, as
+/// `#[tokio::main]` does. Otherwise [`RedlockBuilder::build`](crate::RedlockBuilder::build) fails.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_core::{MemoryBackend, Redlock, TokioRuntime};
+///
+/// # #[tokio::main]
+/// # async fn main() -> Result<(), redlock_core::ConfigError> {
+/// let runtime = TokioRuntime::current();
+/// let servers = [(); 3].map(|()| MemoryBackend::new(runtime.clone()));
+/// let redlock = Redlock::builder(runtime).nodes(servers).build()?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Which runtime does the work
 ///
 /// Each call runs on the runtime of its caller. A lock manager therefore keeps working after the runtime that
 /// created it has shut down, and a `static` manager can serve every `#[tokio::test]`. Pausing tokio's clock
-/// also pauses the manager, which is useful for tests with [in-memory
-/// nodes](crate::MemoryBackend#a-paused-clock).
+/// also pauses the manager, which is useful for tests with
+/// [in-memory servers](crate::MemoryBackend#a-paused-clock).
 ///
 /// A lock is extended on the runtime that called `keep_alive` or `using`, and only while that runtime makes
 /// progress. The lock can expire while all worker threads are blocked, or while no `block_on` call drives a
 /// current-thread runtime.
 ///
-/// Background work, such as the release of a dropped lock, runs
+/// Other background work, such as releasing a dropped lock, also runs on the caller's runtime. A
+/// current-thread runtime runs tasks only inside `block_on`. If you drop a lock just before `block_on`
+/// returns, the release may wait until the runtime is driven again or shuts down.
 ///
-/// * on the caller's runtime, and moves to a thread of the library when that runtime ends;
-/// * outside of every runtime, for example on a plain thread, on the runtime of the handle if that is a
-///   multi-thread one, else on the thread of the library.
+/// # The library's own thread
 ///
-/// That thread is named `redlock`, and starts when it is first needed. It also wakes the task that extends
-/// locks on a multi-thread runtime: another task may block the thread on which that would wait for its
-/// timers. A current-thread runtime runs its tasks only while a `block_on` drives it: if a lock is dropped
-/// right before the runtime stands still, its release runs when the runtime continues, or ends.
+/// The library starts a thread named `redlock` when it first needs one. This thread has three jobs:
 ///
-/// On Linux and Android the clock also counts the time in which the machine was suspended. On other systems
-/// it is tokio's clock, which on macOS and the BSDs stands still meanwhile. Timers stand still everywhere. So
-/// after a resume, `is_valid` and `remaining` are right at once, but extensions, and tasks that wait for the
-/// loss of a lock, may be late by a tenth of their wait, or a second if that is longer. No clock counts the
-/// time for which a host has paused its virtual machine.
+/// * It finishes the background work of a runtime that has shut down.
+/// * It runs background work that starts outside any runtime, for example when a plain thread drops a lock.
+///   If this `TokioRuntime` was created for a multi-thread runtime, that runtime does the work instead.
+/// * It wakes the task that extends locks on a multi-thread runtime. Tokio's own timers are not reliable
+///   enough for this, because one blocking task can delay all of them.
+///
+/// # Suspended machines
+///
+/// On Linux and Android, the clock includes any time for which the machine was suspended. After a resume,
+/// `is_valid` and `remaining` are therefore correct immediately. On macOS and the BSDs, the clock stops
+/// during a suspension, so an expired lock can look valid afterwards. No clock includes the time for which a
+/// host has paused a virtual machine.
+///
+/// Timers stop during a suspension on every system. Even with a correct clock, an extension or a wait for
+/// `lost()` may therefore be late after a resume. The delay is at most 10% of the wait, or one second if that
+/// is longer.
 #[derive(Clone, Debug)]
 pub struct TokioRuntime {
     handle: Handle,
@@ -48,39 +74,57 @@ pub struct TokioRuntime {
 }
 
 impl TokioRuntime {
-    /// The runtime of `handle`, for callers outside of a runtime.
+    /// Creates a `TokioRuntime` from the handle of a tokio runtime.
+    ///
+    /// Use this to build a lock manager outside the runtime. Calls that are made inside a runtime still run
+    /// on the caller's runtime.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// let tokio_runtime = tokio::runtime::Runtime::new()?;
+    /// let runtime = redlock_core::TokioRuntime::new(tokio_runtime.handle().clone());
+    /// # Ok::<(), std::io::Error>(())
+    /// ```
     #[must_use]
     pub fn new(handle: Handle) -> Self {
         Self { handle, is_bound: false }
     }
 
-    /// The runtime that the caller runs on; outside of every runtime, the thread of the library. So a lock
-    /// manager can be made anywhere, also in a `static`, and works on each runtime that calls it.
+    /// Returns a `TokioRuntime` for the tokio runtime that the caller is running on.
+    ///
+    /// Outside any runtime, it uses the library's own thread instead. You can therefore create a lock manager
+    /// anywhere, including in a `static`, and then use it from any runtime. The documentation of
+    /// [`TokioRuntime`] has an example.
     ///
     /// # Panics
     ///
-    /// Outside of every runtime, when the system has no thread for the library. [`TokioRuntime::try_current`]
-    /// does not panic.
+    /// Panics if it is called outside a runtime and the operating system cannot start the library's thread.
+    /// [`TokioRuntime::try_current`] never panics.
     #[must_use]
     #[track_caller]
     pub fn current() -> Self {
         match Handle::try_current().ok().or_else(own::own_runtime) {
             Some(handle) => Self::new(handle),
-            None => panic!("not within a tokio runtime, and the system has no thread for one"),
+            None => panic!("called outside a tokio runtime, and could not start a thread to run one"),
         }
     }
 
-    /// The runtime that the caller runs on, if any.
+    /// Returns a `TokioRuntime` for the caller's tokio runtime, without falling back to the library's own
+    /// thread.
     ///
     /// # Errors
     ///
-    /// [`NoRuntime`] outside of a tokio runtime.
+    /// Returns [`NoRuntime`] if it is called outside a tokio runtime.
     pub fn try_current() -> Result<Self, NoRuntime> {
         Handle::try_current().map(Self::new).map_err(|_| NoRuntime)
     }
 
-    /// The same, but background work runs on this runtime only, and ends with it: for the tasks of a
-    /// connection, as its socket ends, too.
+    /// Returns a `TokioRuntime` whose background tasks run only on this tokio runtime, and end when it shuts
+    /// down.
+    ///
+    /// Backend authors use this for the tasks that drive a connection. Moving such a task to another thread
+    /// would not help, because its socket stops working when the runtime shuts down.
     #[must_use]
     pub fn bound(self) -> Self {
         Self { is_bound: true, ..self }
@@ -130,7 +174,7 @@ fn has_threads(runtime: &Handle) -> bool {
     runtime.runtime_flavor() == RuntimeFlavor::MultiThread
 }
 
-/// The caller is outside of every tokio runtime.
+/// The error from calling [`TokioRuntime::try_current`] outside a tokio runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not called from within a tokio runtime")]
 pub struct NoRuntime;

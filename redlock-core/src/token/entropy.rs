@@ -89,7 +89,7 @@ impl TryRng for Draw<'_> {
 fn fill_from_system(bytes: &mut [u8]) {
     SysRng
         .try_fill_bytes(bytes)
-        .unwrap_or_else(|error| panic!("the operating system has no random bytes: {error}"));
+        .unwrap_or_else(|error| panic!("the operating system's random number generator failed: {error}"));
 }
 
 #[cfg(test)]
