@@ -1,14 +1,17 @@
-//! Distributed locks by the Redlock algorithm, for any client, store and runtime.
+//! Distributed locks that use the Redlock algorithm, for any Redis client, data store and async runtime.
 //!
-//! | you | read |
+//! | Task | Where to start |
 //! |---|---|
-//! | lock something | [`Redlock::builder`], [`Redlock::lock`], [`Redlock::using`], [`Lock`], [`KeepAlive`] |
-//! | handle errors | [`Error`] |
-//! | refuse late writes | [`RedlockBuilder::fenced`], [`Lock::fence`], [`FencedRegister`] for tests |
-//! | hand a lock to another process | [`Lock::into_parts`], [`Redlock::from_parts`] |
-//! | test code that locks | [`MemoryBackend`] |
-//! | write a backend | the modules [`node`] and [`redis`], the feature `conformance` |
-//! | write a runtime | [`Runtime`] |
+//! | Create a lock manager | [`Redlock::builder`], [`RedlockBuilder`] |
+//! | Acquire and release a lock | [`Redlock::lock`], [`Redlock::try_lock`], [`LockRequest`], [`Lock`] |
+//! | Hold a lock during long-running work | [`Redlock::using`], [`KeepAlive`], [`Lease`] |
+//! | Use a read-write lock or a semaphore | [`LockRequest::shared`], [`Semaphore`] |
+//! | Handle errors | [`Error`] |
+//! | Reject late writes with fencing tokens | [`RedlockBuilder::fenced`], [`Lock::fence`] |
+//! | Transfer a lock to another process | [`Lock::into_parts`], [`Redlock::from_parts`] |
+//! | Test your code without Redis | [`MemoryBackend`], [`FencedRegister`] |
+//! | Write a backend | The [`node`] and [`redis`] modules, and the `conformance` feature |
+//! | Support another async runtime | [`Runtime`] |
 //!
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -66,8 +69,10 @@ pub use self::{
     token::{InvalidToken, Token},
 };
 
-/// The interface to one node, for authors of a backend: [`LockBackend`], the requests that it gets, and its
-/// replies.
+/// The types that you need to write a backend: the [`LockBackend`] trait, its requests and its replies.
+///
+/// A backend connects the lock manager to one server. Applications that use an existing adapter do not need
+/// to implement anything in this module.
 pub mod node {
     pub use crate::backend::{
         Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, BackendErrorKind, Extend, FencedReply,
@@ -79,18 +84,23 @@ pub mod node {
     };
 }
 
-/// The rules for a node's URL, for authors of a backend that opens one.
+/// Validates a server's URL, for backends that connect by URL.
 ///
-/// Client libraries ignore parts that they do not know, such as a database in the query: then two programs
-/// lock in different databases and do not exclude each other. They also print text that they do not
-/// understand, which may be a part of a password. Call [`check`](node_url::check) before them: it refuses
-/// everything that the client would ignore, and its errors have no text of the URL.
+/// Call [`check`](node_url::check) before you pass a URL to a client library. It prevents two problems:
+///
+/// * Client libraries ignore the parts of a URL that they do not recognize, such as a database number in the
+///   query string. Two programs could then lock in different databases, which breaks mutual exclusion.
+///   `check` rejects every part that the client would ignore.
+/// * Client libraries quote malformed URLs in their errors, which can leak part of a password. The errors of
+///   `check` never quote the URL.
 pub mod node_url {
     pub use crate::redis::node_url::{InvalidUrl, OpenError, Path, Scheme, check};
 }
 
-/// When a connection to a node is replaced, and when a new one may be made. There is no clock and no async:
-/// the time is an argument.
+/// Decides when a backend should replace its connection, and how long it should wait before reconnecting.
+///
+/// [`Reconnect`](reconnect::Reconnect) only keeps state. It does no I/O and never reads a clock: you pass in
+/// the current time, so it works with any runtime.
 pub mod reconnect {
     pub use crate::redis::reconnect::Reconnect;
 }

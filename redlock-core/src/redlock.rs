@@ -23,7 +23,28 @@ pub(crate) mod request;
 pub(crate) mod semaphore;
 pub(crate) mod using;
 
-/// A lock manager over independent nodes. Clones are cheap, and share their nodes.
+/// A lock manager, which acquires distributed locks on a set of independent servers.
+///
+/// A client holds a lock once a majority of the servers (a *quorum*) have granted it. Every lock has a time
+/// to live (TTL), so a client that crashes cannot block the others forever. Each entry in the manager's list
+/// of servers is called a *node*.
+///
+/// Create one manager for your whole program, with [`Redlock::builder`] or your adapter's `open` function,
+/// and clone it where you need it. Clones are cheap and share their connections.
+///
+/// | Task | Method |
+/// |---|---|
+/// | Acquire a lock, and wait briefly if it is held | [`lock`](Self::lock) |
+/// | Acquire a lock only if it is free | [`try_lock`](Self::try_lock) |
+/// | Run a closure under a lock that is extended automatically | [`using`](Self::using) |
+/// | Acquire any one of several locks | [`lock_any`](Self::lock_any) |
+/// | Limit how many clients work at once | [`semaphore`](Self::semaphore) |
+/// | Find out who holds a lock | [`inspect`](Self::inspect) |
+/// | Finish pending releases before the program exits | [`idle`](Self::idle) |
+///
+/// # Examples
+///
+/// This example uses three in-memory servers, so it runs without Redis.
 ///
 /// ```
 /// use std::time::Duration;
@@ -55,37 +76,67 @@ impl Redlock {
         Self { manager: Arc::new(manager), retry, note }
     }
 
-    /// Locks one resource or several, all or nothing, for `ttl`, with the retries of the manager's
-    /// configuration.
+    /// Acquires an exclusive lock on `resources` for `ttl`, and retries if the lock is held.
     ///
-    /// Await the request, or change options for this call first:
+    /// A *resource* is the name that you lock. Pass one name, or pass several names to lock either all of
+    /// them or none. The lock expires after `ttl` unless you [extend](Lock::extend) it.
+    ///
+    /// This method returns a [`LockRequest`], which sends nothing until you await it. By default, the request
+    /// retries for about 0.6 s. You can change that for one call on the request, or for every call on the
+    /// [builder](crate::RedlockBuilder).
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
-    /// let ttl = Duration::from_secs(10);
-    /// let lock = redlock.lock(["account:1", "account:2"], ttl).retry_forever().acquire_timeout(ttl).await?;
-    /// # drop(lock);
+    /// let lock = redlock.lock("invoice:42", Duration::from_secs(10)).await?;
+    /// // Do the work here.
+    /// lock.unlock().await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
-    /// Calls of one lock manager, clones included, that want exactly the same names queue in the order in
-    /// which they were first polled, and one at a time makes attempts. When the lock ends here, the next
-    /// call gets it in one round trip. A call in the queue uses up its retries with the time of their
-    /// delays. When none is left, it makes a final attempt, unless another queued call has just done so.
+    /// Lock two accounts together, and wait for up to 5 s:
     ///
-    /// Between processes, there is no order. One that has the lock again and again lets others go first for
-    /// a moment every half a second, or each time once it knows of them.
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let lock = redlock
+    ///     .lock(["account:1", "account:2"], Duration::from_secs(10))
+    ///     .acquire_timeout(Duration::from_secs(5))
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Fairness
+    ///
+    /// Calls that share a lock manager and request exactly the same names wait in a FIFO queue, in the order
+    /// in which they were first polled. Only the first call in the queue sends requests. When the manager
+    /// releases the lock, the next call acquires it in one round trip.
+    ///
+    /// Time in the queue counts against a call's retries: each retry delay that passes uses up one retry.
+    /// When a queued call has no retries left, it makes a final attempt, unless another queued call has just
+    /// made one.
+    ///
+    /// Separate processes acquire the lock in no guaranteed order. To prevent starvation, a process that
+    /// acquires the same lock repeatedly pauses briefly about every half second. If the process has noticed
+    /// other waiting clients, it pauses every time.
+    ///
+    /// Locks are not reentrant. A task that requests a lock it already holds waits like any other client.
     ///
     /// # Errors
     ///
-    /// The request returns [`Error::Contended`], [`Error::NoQuorum`] or [`Error::Rejected`] when the last
-    /// attempt failed, and [`Error::InvalidRequest`] before anything is sent.
+    /// * [`Error::Contended`] if another client or task still holds the lock when the call gives up.
+    /// * [`Error::NoQuorum`] if too few servers were available.
+    /// * [`Error::Rejected`] if so many servers rejected the request that no quorum is possible, for example
+    ///   because of a wrong password.
+    /// * [`Error::InvalidRequest`] if a name, the TTL or an option is invalid. Nothing was sent.
     ///
     /// # Cancellation
     ///
-    /// Dropping the future at any time removes, in the background, the keys that it may have written.
+    /// You can drop the future at any time. Any keys that the call has created are removed in the background.
     pub fn lock(&self, resources: impl Into<Resources>, ttl: Duration) -> LockRequest {
         let keys = self.keys(&resources.into());
         LockRequest::new(self.manager.clone(), self.retry.clone(), self.note.clone(), keys, ttl)
@@ -97,44 +148,113 @@ impl Redlock {
         prefix.map_or_else(|| names.clone(), |prefix| names.with_prefix(prefix))
     }
 
-    /// Tries to acquire the lock, and returns [`Error::Contended`] if it is held.
+    /// Tries to acquire the lock without waiting for its holder, and returns [`Error::Contended`] if it is
+    /// held.
     ///
-    /// The call does not wait for the holder. If this lock manager is just releasing the same names, it waits
-    /// for that release. If several clients try at the same instant and split the vote, they retry after
-    /// short random delays until one of them holds the lock.
+    /// This is short for `lock(resources, ttl).retry_count(0)`.
     ///
-    /// Right after this lock manager has had the lock for half a second and 200 round trips, the call leaves
-    /// it free for five trips, or 5 ms if that is longer. Otherwise, a loop could keep others out for ever.
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::Error;
+    ///
+    /// match redlock.try_lock("newsletter", Duration::from_secs(10)).await {
+    ///     Ok(lock) => {
+    ///         // Send the newsletter here.
+    ///         lock.unlock().await?;
+    ///     }
+    ///     Err(Error::Contended(_)) => println!("another client is sending the newsletter"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Short waits
+    ///
+    /// The call can still wait briefly in three cases:
+    ///
+    /// * If this lock manager is releasing the same names, the call waits for that release.
+    /// * If several clients try at the same instant, each may be granted the lock by only a minority of the
+    ///   servers (a *split vote*). The clients then retry after short random delays until one of them holds
+    ///   the lock.
+    /// * If this lock manager has just held the lock for at least half a second and 200 round trips, the call
+    ///   first leaves the lock free for five round trips, or for 5 ms if that is longer. Without this pause,
+    ///   a loop of `try_lock` calls could starve other clients.
+    ///
+    /// # Errors
+    ///
+    /// The request returns the same errors as [`lock`](Self::lock).
     pub fn try_lock(&self, resources: impl Into<Resources>, ttl: Duration) -> LockRequest {
         self.lock(resources, ttl).retry_count(0)
     }
 
-    /// Locks one of the names, whichever is free, for `ttl`; [`Lock::resources`] says which. Everything else is
-    /// as for [`Redlock::lock`].
+    /// Acquires any one of the names in `resources`, whichever is free, for `ttl`.
+    ///
+    /// Use this for a pool of interchangeable items, such as GPUs or test accounts. [`Lock::name`] tells you
+    /// which name you acquired. Options, retries and cancellation work as they do for [`lock`](Self::lock).
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
     /// let gpus = ["gpu:0", "gpu:1", "gpu:2"];
     /// let lock = redlock.lock_any(gpus, Duration::from_secs(10)).retry_forever().await?;
-    /// println!("it is {}", lock.resources());
+    /// println!("training on {}", lock.name());
+    /// lock.unlock().await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
-    /// The call first tries a random name. If that name is held, it asks the nodes which names are free and
-    /// tries those. If none is free, it waits until one is released. Calls of one lock manager for exactly
-    /// the same names wait in FIFO order, and acquire different names concurrently when several become free.
+    /// # How a name is chosen
     ///
-    /// [`Error::Contended`] means that all of the names are held.
+    /// The call first tries a random name. If that name is held, it asks the servers which names are free and
+    /// tries those. If no name is free, it waits until one is released. Calls that share a lock manager and
+    /// request exactly the same names wait in FIFO order. When several names become free, the waiting calls
+    /// acquire them concurrently.
+    ///
+    /// # Errors
+    ///
+    /// The request returns the same errors as [`lock`](Self::lock). Here, [`Error::Contended`] means that all
+    /// of the names are held.
     pub fn lock_any(&self, resources: impl Into<Resources>, ttl: Duration) -> LockRequest {
         self.lock(resources, ttl).one_of()
     }
 
-    /// Runs `routine` under a lock, which is extended while the routine runs and released afterwards. When
-    /// the lock is lost, the routine is dropped at an await, no later than the validity ends.
+    /// Acquires a lock, runs the closure `routine` while extending the lock, and then releases the lock.
     ///
-    /// Await the request, or change options for this call first, as for [`lock`](Self::lock).
+    /// Use this when you cannot predict how long the work will take. The closure receives a [`Lease`], a
+    /// handle that reports whether the lock is still valid. Awaiting the request returns the closure's value.
+    /// Before you await it, you can set any option of [`LockRequest`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// # async fn copy_batch(_batch: u32) {}
+    /// let batches = redlock
+    ///     .using("backup", Duration::from_secs(10), |_lease| async {
+    ///         for batch in 0..100 {
+    ///             copy_batch(batch).await;
+    ///         }
+    ///         100
+    ///     })
+    ///     .max_hold(Duration::from_secs(600)) // Cancel the backup if it hangs.
+    ///     .await?;
+    /// println!("copied {batches} batches");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Losing the lock
+    ///
+    /// If the lock is lost, `using` cancels the closure by dropping its future at an `.await`. This happens
+    /// no later than the end of the lock's validity, provided that the closure does not block its thread.
+    /// Make the work safe to interrupt.
     ///
     /// A background task extends the lock. That task needs a free worker thread: if all of the runtime's
     /// threads are blocked for longer than the remaining validity, the lock is lost.
@@ -147,34 +267,17 @@ impl Redlock {
     /// and have it stop when the lease becomes invalid. Other clients cannot acquire the lock until every
     /// clone has been dropped or the TTL has expired.
     ///
-    /// ```
-    /// # use std::time::Duration;
-    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
-    /// let ttl = Duration::from_secs(10);
-    /// let total = redlock.using("nightly-report", ttl, |lease| async move {
-    ///     let mut total = 0;
-    ///     for part in 0..100 {
-    ///         if !lease.is_valid() {
-    ///             break;
-    ///         }
-    ///         total += part;
-    ///     }
-    ///     total
-    /// });
-    /// // One attempt: if another process holds the lock, it does the work.
-    /// assert_eq!(total.retry_count(0).max_hold(60 * ttl).await?, 4950);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     ///
-    /// As [`Redlock::lock`], and [`Error::Lost`] when the routine was dropped.
+    /// * Any error of [`lock`](Self::lock) if the lock could not be acquired. The closure did not run.
+    /// * [`Error::Lost`] if the lock was lost and the closure was cancelled.
     ///
     /// # Cancellation
     ///
-    /// Dropping the future drops the routine, and then the lock, unless a [`min_hold`](LockRequest::min_hold) has
-    /// not passed: the routine had begun. See [`Lock`] for what that means at the end of a program.
+    /// Dropping the future first drops the closure's future, and then releases the lock in the background.
+    /// Await [`idle`](Self::idle) before your program exits, so that the release reaches the servers. If the
+    /// closure had already started, a [`min_hold`](LockRequest::min_hold) still applies: the keys remain
+    /// until the minimum ends.
     pub fn using<F, Fut>(
         &self,
         resources: impl Into<Resources>,
@@ -191,22 +294,29 @@ impl Redlock {
     /// Waits until the releases that run in the background have reached the servers.
     ///
     /// Await this before your program exits. Dropping a lock or cancelling a call releases its keys in the
-    /// background, and a release that is cut off by the end of `main` leaves the lock in place until its TTL
-    /// expires. If a task still has the [`Lease`] of a dropped lock, `idle` also waits for that task to drop
-    /// it, and for the release that follows.
+    /// background. If `main` returns before that release is sent, the lock stays on the servers until its TTL
+    /// expires.
     ///
-    /// `idle` does not wait for locks that are still held, or for the retries of a release that has failed.
-    /// It returns after five node timeouts at the latest, which is 10 s by default.
+    /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
     /// let lock = redlock.lock("import", Duration::from_secs(10)).await?;
-    /// drop(lock);
-    /// redlock.idle().await;
+    /// drop(lock); // Starts the release in the background.
+    /// redlock.idle().await; // It is now safe to exit.
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Limits of the wait
+    ///
+    /// If a task still has the [`Lease`] of a dropped lock, `idle` waits for that task to drop the lease, and
+    /// for the release that follows. `idle` does not wait for locks that are still held, or for the retries
+    /// of a release that has failed.
+    ///
+    /// `idle` returns after 10 s at the latest. If you set a
+    /// [`node_timeout`](crate::RedlockBuilder::node_timeout), the limit is five times that timeout instead.
     pub async fn idle(&self) {
         let nodes = &self.manager.nodes;
         let start = nodes.now();
@@ -219,56 +329,110 @@ impl Redlock {
         }
     }
 
-    /// As [`Lock::extend`].
+    /// Extends `lock` so that it expires `ttl` from now. This is equivalent to [`Lock::extend`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let ttl = Duration::from_secs(10);
+    /// let mut lock = redlock.lock("reindex", ttl).await?;
+    /// // Do the first step of the job here.
+    /// redlock.extend(&mut lock, ttl).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
-    /// As [`Lock::extend`].
+    /// * [`Error::Lost`] if you no longer hold the lock. Stop the work.
+    /// * [`Error::NoQuorum`] or [`Error::Rejected`] if too few servers confirmed the extension. The lock
+    ///   keeps its remaining validity, so you can try again.
+    /// * [`Error::InvalidRequest`] if `ttl` is too short or too long.
     pub async fn extend(&self, lock: &mut Lock, ttl: Duration) -> Result<(), Error> {
         lock.extend(ttl).await
     }
 
-    /// As [`Lock::unlock`].
+    /// Releases `lock`, and reports whether you still held it. This is equivalent to [`Lock::unlock`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::UnlockOutcome;
+    ///
+    /// let lock = redlock.lock("import", Duration::from_secs(10)).await?;
+    /// // Do the work here.
+    /// if redlock.unlock(lock).await? == UnlockOutcome::NotHeld {
+    ///     eprintln!("the lock was lost before the work finished");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     ///
-    /// As [`Lock::unlock`].
+    /// Returns [`Error::NoQuorum`] or [`Error::Rejected`] if too few servers replied to tell whether you
+    /// still held the lock. The release is then retried in the background.
     pub async fn unlock(&self, lock: Lock) -> Result<UnlockOutcome, Error> {
         lock.unlock().await
     }
 
-    /// Takes over a lock that another process took apart with [`Lock::into_parts`].
+    /// Takes over a lock that another process has transferred with [`Lock::into_parts`].
     ///
-    /// The lock gets a new token, which replaces the old one on a quorum of nodes. That uses the parts up: of
-    /// several processes with the same parts at most one gets the lock, and the others get [`Error::Lost`].
+    /// Use this to pass a lock between processes without releasing it, for example from a web server to a
+    /// background worker. A process that has restarted can also take its own lock back, if it saved the
+    /// lock's keys and token: rebuild the parts with [`LockParts::new`].
     ///
-    /// A lock with a [fencing token](Lock::fence) keeps it: it is the same hold. Its [note](crate::Note) is
-    /// that of this lock manager, if it has one. The names are those of the parts: a
-    /// [`key_prefix`](crate::RedlockBuilder::key_prefix) is part of them already.
+    /// # Examples
     ///
-    /// The clocks of two processes have nothing in common, so a new validity begins here, if a quorum of
-    /// nodes still holds the lock. It lasts for the TTL, or for the remaining validity at
-    /// [`Lock::into_parts`] if that was longer. When the hand-over took longer than the remaining validity,
-    /// another client may, in rare cases, have held the lock in between.
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let lock = redlock.lock("video:7", Duration::from_secs(30)).await?;
+    /// let parts = lock.into_parts();
     ///
-    /// This is one attempt, without retries.
+    /// // Send `parts` to the other process, for example as JSON with the `serde` feature. That process runs:
+    /// let lock = redlock.from_parts(&parts).await?;
+    /// lock.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # What the transfer changes
+    ///
+    /// The call makes one attempt and does not retry. It replaces the lock's token with a new token on a
+    /// quorum of the servers, so the parts can be used only once. If several processes have the same parts,
+    /// at most one of them acquires the lock, and the others get [`Error::Lost`].
+    ///
+    /// The lock keeps its [fencing token](Lock::fence), if it has one. The lock's [note](crate::Note) becomes
+    /// this lock manager's note, if the manager has one. The parts already contain the complete keys, so this
+    /// manager's [`key_prefix`](crate::RedlockBuilder::key_prefix) is not added.
+    ///
+    /// Two processes cannot compare their clocks, so the lock's validity starts again with this call. The new
+    /// validity is based on the TTL, or on the validity that remained at [`Lock::into_parts`] if that is
+    /// longer. Complete the transfer before the old validity ends. Otherwise another client may, in rare
+    /// cases, have held the lock in between, even though this call succeeds.
     ///
     /// # Errors
     ///
-    /// * [`Error::Lost`] when no quorum holds the lock any more: it lapsed, or another process took the
-    ///   parts.
-    /// * [`Error::NoQuorum`] when no quorum replied either way. Keys that were taken are released. Another
-    ///   try may succeed if a quorum of nodes still has the old token.
-    /// * [`Error::Rejected`] when so many nodes reject it that no quorum is left. Backends that cannot
-    ///   [replace](crate::LockBackend::replace) tokens do so.
-    /// * [`Error::InvalidRequest`] for parts that are invalid, have a fencing token that a node cannot
-    ///   [count](crate::LockBackend::can_fence), or are those of a shared lock, and a node cannot
-    ///   [share](crate::LockBackend::can_share); nothing was sent.
+    /// * [`Error::Lost`] if the old token is no longer on a quorum of the servers, because the lock has
+    ///   expired or another process has used the parts. You also get this error if the lock's
+    ///   [`max_hold`](LockParts::max_hold) is used up.
+    /// * [`Error::NoQuorum`] if too few servers replied. The call releases the keys that it has already taken
+    ///   over. A second call can succeed if a quorum of the servers still have the old token.
+    /// * [`Error::Rejected`] if so many servers rejected the request that no quorum is possible. A backend
+    ///   that cannot [replace](crate::LockBackend::replace) tokens always rejects it.
+    /// * [`Error::InvalidRequest`] if the parts are invalid, or if they need a feature that a backend lacks:
+    ///   [fencing tokens](crate::LockBackend::can_fence) or [shared locks](crate::LockBackend::can_share).
+    ///   Nothing was sent.
     ///
     /// # Cancellation
     ///
-    /// Dropping the future releases the taken keys, in the background, also before a
-    /// [`min_hold`](LockParts::min_hold) has passed.
+    /// If you drop the future, the keys that it has taken over are released in the background, even if the
+    /// lock's [`min_hold`](LockParts::min_hold) has not passed.
     pub async fn from_parts(&self, parts: &LockParts) -> Result<Lock, Error> {
         let Manager { nodes, waiters, .. } = &*self.manager;
         let resources = Resources::from(&parts.resources[..]);

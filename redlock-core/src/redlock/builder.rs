@@ -27,7 +27,29 @@ use crate::{
     token::entropy::Entropy,
 };
 
-/// Builds a [`Redlock`]; from [`Redlock::builder`].
+/// Configures and creates a [`Redlock`] lock manager.
+///
+/// Start with [`Redlock::builder`], add the servers, set any options, and call [`build`](Self::build). The
+/// adapters' `builder` functions return a builder that already has its runtime and servers.
+///
+/// The options apply to every call of the lock manager. A single call can override the retry options and the
+/// note on its [`LockRequest`](crate::LockRequest).
+///
+/// # Examples
+///
+/// ```
+/// use std::time::Duration;
+/// use redlock_core::{ConfigError, LockBackend, Redlock, TokioRuntime};
+///
+/// fn production_locks(servers: [impl LockBackend; 3]) -> Result<Redlock, ConfigError> {
+///     Redlock::builder(TokioRuntime::current())
+///         .nodes(servers)
+///         .key_prefix("locks:") // Keeps locks apart from your other keys.
+///         .max_ttl(Duration::from_secs(30)) // Turns on the restart guard.
+///         .acquire_timeout(Duration::from_secs(5))
+///         .build()
+/// }
+/// ```
 #[must_use = "a builder does nothing until it is built"]
 pub struct RedlockBuilder {
     runtime: Arc<dyn Runtime>,
@@ -45,7 +67,21 @@ pub struct RedlockBuilder {
 }
 
 impl Redlock {
-    /// Starts to make a lock manager that runs on `runtime`.
+    /// Returns a builder for a lock manager that uses `runtime` for its timers and background tasks.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::{MemoryBackend, Redlock, TokioRuntime};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), redlock_core::ConfigError> {
+    /// let runtime = TokioRuntime::current();
+    /// let servers = [(); 3].map(|()| MemoryBackend::new(runtime.clone()));
+    /// let redlock = Redlock::builder(runtime).nodes(servers).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn builder(runtime: impl Runtime) -> RedlockBuilder {
         RedlockBuilder::new(Arc::new(runtime))
     }
@@ -69,47 +105,115 @@ impl RedlockBuilder {
         }
     }
 
-    /// Adds a node. Nodes must be independent of each other: no replicas, no shared disk. Use an odd number,
-    /// three or five: a fourth node helps no more than the third.
+    /// Adds one node, which is a backend that connects to one server.
+    ///
+    /// The servers must fail independently of each other, so they must not replicate each other or share a
+    /// disk. Use an odd number, usually three or five. Four servers tolerate only one failure, just as three
+    /// do.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use redlock_core::{ConfigError, MemoryBackend, Redlock, TokioRuntime};
+    /// # fn example(runtime: TokioRuntime) -> Result<(), ConfigError> {
+    /// let server = MemoryBackend::new(runtime.clone());
+    /// let redlock = Redlock::builder(runtime).node(server).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn node(mut self, backend: impl LockBackend) -> Self {
         self.backends.push(Box::new(backend));
         self
     }
 
-    /// Adds several nodes, as [`RedlockBuilder::node`] adds one.
+    /// Adds one node for each backend in `backends`.
+    ///
+    /// See [`node`](Self::node) for how to choose the servers.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use redlock_core::{ConfigError, MemoryBackend, Redlock, TokioRuntime};
+    /// # fn example(runtime: TokioRuntime) -> Result<(), ConfigError> {
+    /// let servers = [(); 5].map(|()| MemoryBackend::new(runtime.clone()));
+    /// let redlock = Redlock::builder(runtime).nodes(servers).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn nodes<B: LockBackend>(self, backends: impl IntoIterator<Item = B>) -> Self {
         backends.into_iter().fold(self, Self::node)
     }
 
-    /// What comes before each name that this lock manager locks: with `key_prefix("locks:")`, the name `a` is
-    /// the key `locks:a`. The default is none: a name is the key, byte for byte.
+    /// Sets a prefix for the key of every lock, to keep locks apart from your other keys.
     ///
-    /// The prefix is added once, where names enter the lock manager.
+    /// By default there is no prefix, and a lock's name is its key. Clients exclude each other only if they
+    /// lock the same key, so give all of them the same prefix.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// // The lock named "report" now uses the key "locks:report".
+    /// let redlock = builder.key_prefix("locks:").build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Where the prefix appears
+    ///
+    /// [`Lock::name`](crate::Lock::name) returns the name without the prefix.
     /// [`Lock::resources`](crate::Lock::resources), errors, telemetry and [`LockParts`](crate::LockParts)
-    /// have the keys, as nodes and other clients do, and [`Redlock::from_parts`] adds nothing to them. So
-    /// parts go to lock managers with another prefix.
+    /// contain the complete keys. [`Redlock::from_parts`] does not add a prefix, so you can transfer a lock
+    /// to a manager that has a different prefix.
     ///
-    /// In a Redis Cluster, a prefix with a hash tag, as `{locks}:`, puts the keys of all locks in one slot.
-    /// Then several resources can be locked together, and one shard has all the load.
+    /// In a Redis Cluster, a prefix with a hash tag, such as `{locks}:`, puts the keys of all locks in one
+    /// slot. You can then lock several resources in one call, but a single shard handles all of the load.
     pub fn key_prefix(mut self, prefix: impl Into<String>) -> Self {
         self.key_prefix = prefix.into();
         self
     }
 
-    /// The share of a TTL by which the clocks of nodes and clients may drift apart while a lock lives, from 0
-    /// to less than 1. Every validity is shorter than the TTL by `TTL x drift_factor + 2 ms`. The default is
-    /// 0.01. Time daemons count as well: unless `maxslewrate` is set, chrony corrects a clock by up to a
-    /// twelfth of its rate.
+    /// Sets the fraction of each TTL that is reserved for clock drift. The default is 0.01, which is 1%.
+    ///
+    /// A server whose clock runs faster than the client's expires a lock early. The client therefore stops
+    /// relying on a lock `TTL x drift_factor + 2 ms` before the TTL ends. The factor must be at least 0 and
+    /// less than 1.
+    ///
+    /// Corrections by an NTP daemon count as drift too. Unless you set its `maxslewrate`, chrony can change a
+    /// clock's speed by up to 8.3%.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// // A lock with a TTL of 10 s is now valid for about 9 s.
+    /// let redlock = builder.drift_factor(0.1).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn drift_factor(mut self, factor: f64) -> Self {
         self.drift_factor = factor;
         self
     }
 
     /// Sets how many times a call retries after a [delay](Self::retry_delay). The default is 3, so a call
-    /// waits for about 0.6 s. With 0, a call does not wait at all.
+    /// waits for about 0.6 s.
     ///
-    /// Attempts that follow a release notification or a split vote do not count, so a call can make more than
-    /// `count + 1` attempts. Use [`max_attempts`](Self::max_attempts) for a hard limit.
+    /// With 0, a call does not wait for the holder.
+    ///
+    /// A call also retries when the servers notify it of a release, and after a *split vote*, in which
+    /// competing clients each get only a minority of the servers. These attempts do not count, so a call can
+    /// make more than `count + 1` attempts. Use [`max_attempts`](Self::max_attempts) for a hard limit.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// // Ten delays of about 200 ms each: a call gives up after about 2 s.
+    /// let redlock = builder.retry_count(10).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn retry_count(mut self, count: u32) -> Self {
         self.retry.count = Some(count);
         self.counts_retries = true;
@@ -121,7 +225,19 @@ impl RedlockBuilder {
     ///
     /// Unlike [`retry_count`](Self::retry_count), this limit also counts the attempts that follow a release
     /// notification or a split vote. Under contention, a call can therefore use up its attempts without
-    /// waiting for a single retry delay. node-redlock's `retryCount: n` corresponds to `max_attempts(n + 1)`.
+    /// waiting for a single retry delay.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// // This corresponds to `retryCount: 10` in node-redlock.
+    /// let redlock = builder.max_attempts(11).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Combining limits
     ///
     /// This option replaces the default retry count. If you also set a retry count or an
     /// [`acquire_timeout`](Self::acquire_timeout), a call ends at whichever limit it reaches first. The limit
@@ -133,49 +249,116 @@ impl RedlockBuilder {
         self
     }
 
-    /// Makes attempts until one wins or is rejected. Dropping the future ends it.
+    /// Removes the retry count, so that a call retries until it acquires the lock.
+    ///
+    /// A call still fails on an error that retrying cannot fix, such as a wrong password. It also ends when
+    /// it reaches an [`acquire_timeout`](Self::acquire_timeout), [`max_attempts`](Self::max_attempts) or the
+    /// end of its [custom delays](Self::retry_delays). To stop waiting yourself, drop the call's future.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.retry_forever().build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn retry_forever(mut self) -> Self {
         self.retry.count = None;
         self
     }
 
-    /// Each call that locks tries for all of this time, as with
-    /// [`LockRequest::acquire_timeout`](crate::LockRequest::acquire_timeout), and then fails, also one that
-    /// would [wait forever](crate::LockRequest::retry_forever). With a [retry count](Self::retry_count),
-    /// whichever ends first. The default is no bound beside that count.
+    /// Makes every call retry for up to `timeout`, and then give up. There is no timeout by default.
+    ///
+    /// The timeout replaces the default retry count. If you also set a [`retry_count`](Self::retry_count), a
+    /// call ends at whichever limit it reaches first. The timeout applies even to a call that uses
+    /// [`retry_forever`](crate::LockRequest::retry_forever). A single call can choose a different timeout
+    /// with [`LockRequest::acquire_timeout`](crate::LockRequest::acquire_timeout).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.acquire_timeout(Duration::from_secs(5)).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
         self.retry.acquire_timeout = Some(timeout);
         self
     }
 
-    /// How long to wait after a failed attempt, before jitter; 1 ms at least. The default is 200 ms, and in
-    /// a call without a retry count up to 3.2 s while the nodes report releases.
+    /// Sets how long a call waits after a failed attempt, before [jitter](Self::retry_jitter) is applied. The
+    /// default is 200 ms.
     ///
-    /// The wait ends early when nodes that can [watch](crate::LockBackend::watch) report that the resources
-    /// may be free.
+    /// A call retries sooner if the servers notify it that the lock was released. Notifications need backends
+    /// that can [watch](crate::LockBackend::watch) keys. A delay is never shorter than 1 ms.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.retry_delay(Duration::from_millis(500)).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Automatic backoff
+    ///
+    /// If you set neither the delay nor the jitter, a call that has no retry count doubles its delay up to
+    /// 3.2 s. The delay grows only while the servers can send release notifications, so the call still
+    /// notices a release at once.
     pub fn retry_delay(mut self, delay: Duration) -> Self {
         self.retry.delay.set_delay(delay);
         self
     }
 
-    /// The longest random time that is added to or subtracted from the delay, so that clients that collided
-    /// do not collide again. The default is 100 ms.
+    /// Sets the longest random time that is added to or subtracted from each [retry
+    /// delay](Self::retry_delay). The default is 100 ms.
+    ///
+    /// Jitter keeps competing clients from retrying at the same instant.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// // Each delay lasts between 150 ms and 250 ms.
+    /// let redlock = builder.retry_jitter(Duration::from_millis(50)).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn retry_jitter(mut self, jitter: Duration) -> Self {
         self.retry.delay.set_jitter(jitter);
         self
     }
 
-    /// Delays of your own in place of delay and jitter. Each call that locks calls `delays`, and its
-    /// attempts end with the iterator, or with the retry count. A call that [is to wait for
-    /// longer](crate::LockRequest::acquire_timeout) goes on with the last one.
+    /// Replaces the retry delay and the jitter with a custom sequence of delays, such as an exponential
+    /// backoff.
+    ///
+    /// Each call runs the closure `delays` to get a new iterator. The call gives up when the iterator ends or
+    /// when it reaches another limit. The default retry count of 3 is such a limit, so add
+    /// [`retry_forever`](Self::retry_forever) to use the whole sequence.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # fn example(builder: redlock_core::RedlockBuilder) -> redlock_core::RedlockBuilder {
-    /// // 50 ms, 100 ms, ... up to 1.6 s.
-    /// builder.retry_forever().retry_delays(|| (0..6).map(|power| Duration::from_millis(50 << power)))
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// // The delays are 50 ms, 100 ms and so on up to 1.6 s. After the sixth retry, a call gives up.
+    /// let backoff = || (0..6).map(|power| Duration::from_millis(50 << power));
+    /// let redlock = builder.retry_forever().retry_delays(backoff).build()?;
+    /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Calls that wait longer
+    ///
+    /// A call that sets its own [`acquire_timeout`](crate::LockRequest::acquire_timeout) or
+    /// [`retry_forever`](crate::LockRequest::retry_forever) does not give up when the iterator ends. It
+    /// repeats the last delay instead.
     pub fn retry_delays<F, I>(mut self, delays: F) -> Self
     where
         F: Fn() -> I + Send + Sync + 'static,
@@ -186,158 +369,340 @@ impl RedlockBuilder {
         self
     }
 
-    /// How long each node may take to reply in each round. The default is a twentieth of the TTL, at least 50
-    /// ms and at most 2 s; it is never more than the initial validity of a lock with that TTL. Until a
-    /// majority of the nodes has had a connection, a call that locks gives them four times as long.
+    /// Sets how long the client waits for each server's reply to a request.
     ///
-    /// Healthy nodes never wait for it: it bounds a round in which so many nodes are silent that the others
-    /// cannot decide.
+    /// The default is 5% of the lock's TTL, but at least 50 ms and at most 2 s. Raise the timeout if your
+    /// servers are far away. One slow server does not delay a call, because the call continues as soon as a
+    /// quorum has replied. The timeout matters only when the remaining replies cannot decide the outcome.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.node_timeout(Duration::from_secs(1)).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Adjustments to the timeout
+    ///
+    /// The timeout is capped at the lock's TTL minus the allowance for [clock drift](Self::drift_factor).
+    /// Connecting takes extra time, so an attempt to acquire a lock waits four times as long until the
+    /// manager has connected to a majority of the servers once.
+    ///
+    /// With a timeout of zero, [`build`](Self::build) returns [`ConfigError::ZeroNodeTimeout`].
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
         self.node_timeout = Some(timeout);
         self
     }
 
-    /// Gives each lock a fencing token, [`Lock::fence`](crate::Lock::fence): a number that is higher than
-    /// that of every lock before on the same resources. The default is none; a single call can ask for one
-    /// with [`LockRequest::fenced`](crate::LockRequest::fenced).
+    /// Gives every exclusive lock a fencing token, a number that increases each time the lock is acquired.
     ///
-    /// The nodes count their grants, in counters beside the keys. As clients propose their wall clock, the
-    /// counters usually agree, and a lock takes one round trip, as one without a token. When they do not, it
-    /// takes a second one within the same validity, which raises them to the highest. A wrong clock costs
-    /// round trips, but never makes a token wrong.
+    /// A client can be paused until its lock has expired, and then write while another client holds the lock.
+    /// To prevent damage, send [`Lock::fence`](crate::Lock::fence) with every read and write. Have your data
+    /// store reject any number lower than the highest one it has seen.
     ///
-    /// Locks without a token exclude these, and the other way round, but only locks with a token count.
+    /// Fencing tokens are off by default. [`LockRequest::fenced`](crate::LockRequest::fenced) turns them on
+    /// for a single call.
     ///
-    /// * The nodes must not lose their counters, unless [`fence_quorum`](Self::fence_quorum) allows for it.
-    ///   The proposals make up for lost counters as far as the wall clocks of all clients and nodes agree.
-    /// * Counters expire when they have not been used for a day: see
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(builder: redlock_core::RedlockBuilder) -> Result<(), Box<dyn std::error::Error>> {
+    /// let redlock = builder.fenced().build()?;
+    /// let lock = redlock.lock("account:7", Duration::from_secs(10)).await?;
+    /// let fence = lock.fence().expect("the manager is fenced");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # How tokens are generated
+    ///
+    /// Each server keeps a counter next to the lock's key, and raises the counter whenever it grants the
+    /// lock. The client proposes its wall clock time as the next value, so the counters usually agree, and
+    /// acquiring the lock still takes one round trip. If the counters disagree, a second round trip raises
+    /// them to the highest value. That round trip comes out of the lock's validity.
+    ///
+    /// Locks with and without fencing tokens exclude each other, but only locks with a fencing token raise
+    /// the counters.
+    ///
+    /// # What keeps tokens in order
+    ///
+    /// While the servers keep their counters, the order of the tokens does not depend on any clock. A wrong
+    /// clock only causes extra round trips. Once the counters are gone, the order depends on the wall clocks
+    /// of the clients and servers agreeing. Counters can disappear in two ways:
+    ///
+    /// * A server loses its data. A larger [`fence_quorum`](Self::fence_quorum) tolerates this on some of the
+    ///   servers.
+    /// * A counter expires, by default a day after its last use. See
     ///   [`fence_counter_ttl`](Self::fence_counter_ttl).
     pub fn fenced(mut self) -> Self {
         self.fencing.always = true;
         self
     }
 
-    /// How many nodes have to grant a lock with a fencing token, and to have the token, from a majority to
-    /// all of them. The default is a majority.
+    /// Sets how many servers must grant a fenced lock and store its fencing token. The default is a majority.
     ///
-    /// Tokens of a quorum of `q` of `n` nodes stay unique and in order when fewer than `2q - n` nodes lose
-    /// their counters between two grants: with 5 nodes, none for a quorum of 3, 2 for a quorum of 4, and 4
-    /// for all 5. In return, fewer nodes may be unreachable when a lock is acquired. Extending and releasing
-    /// it need a majority, as ever.
+    /// A larger quorum keeps fencing tokens unique and in order even if some servers lose their counters. In
+    /// exchange, more servers must be reachable to acquire a lock. Extending or releasing the lock still
+    /// needs only a majority. The value must be between a majority and the number of servers.
+    ///
+    /// With a quorum of `q` out of `n` servers, up to `2q - n - 1` servers may lose their counters between
+    /// one holder and the next. For five servers, that gives:
+    ///
+    /// | Quorum | Servers that may lose their counters | Servers that may be unreachable |
+    /// |---|---|---|
+    /// | 3 (default) | 0 | 2 |
+    /// | 4 | 2 | 1 |
+    /// | 5 | 4 | 0 |
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// // The builder has five servers.
+    /// let redlock = builder.fenced().fence_quorum(4).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn fence_quorum(mut self, nodes: usize) -> Self {
         self.fencing.set_quorum(nodes);
         self
     }
 
-    /// How long the nodes keep a resource's counter for fencing tokens after its last use, from a minute to
-    /// [`MAX_TTL`](crate::MAX_TTL). The default is a day.
+    /// Sets how long the servers keep a resource's fencing counter after its last use. The default is one
+    /// day.
     ///
-    /// Once a counter has expired, the next token is the proposal: the client's wall clock. So tokens stay in
-    /// order if no wall clock, of a client or a node, is wrong by half of this time or more, less a few
-    /// seconds. If yours may be, choose a longer time or [keep them](Self::fence_counters_forever).
+    /// After a counter has expired, the next fencing token comes from the client's wall clock. Tokens then
+    /// stay in order as long as the error of every client's and server's wall clock is at least a few seconds
+    /// below half of `ttl`. If your clocks could be further off, choose a longer time, or [keep the counters
+    /// forever](Self::fence_counters_forever).
+    ///
+    /// The value must be between one minute and [`MAX_TTL`](crate::MAX_TTL).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let one_week = Duration::from_secs(7 * 24 * 60 * 60);
+    /// let redlock = builder.fenced().fence_counter_ttl(one_week).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn fence_counter_ttl(mut self, ttl: Duration) -> Self {
         self.fencing.counter_ttl = Some(ttl);
         self
     }
 
-    /// Lets the nodes keep the counters for fencing tokens forever: a key on each node for each resource that
-    /// has ever been locked with one.
+    /// Makes the servers keep fencing counters forever, instead of letting unused counters
+    /// [expire](Self::fence_counter_ttl).
+    ///
+    /// The order of fencing tokens then does not depend on wall clocks, unless servers lose their data. The
+    /// cost is one permanent key on each server for every resource that has ever had a fenced lock.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.fenced().fence_counters_forever().build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn fence_counters_forever(mut self) -> Self {
         self.fencing.counter_ttl = None;
         self
     }
 
-    /// The longest TTL of any lock, and with it the guard against nodes that restart without their data. The
-    /// default is none: no guard, and TTLs up to [`MAX_TTL`](crate::MAX_TTL).
+    /// Sets the longest TTL that any lock may have, and turns on the *restart guard*.
     ///
-    /// * A longer TTL is [`InvalidRequest::TtlTooLong`](crate::InvalidRequest::TtlTooLong), also of an
-    ///   extension or a hand-over.
-    /// * A node whose server has been running for less than `max_ttl` has no vote when a lock is acquired: it
-    ///   may have forgotten a lock from before its restart, and by then all of those have ended. Its reply
-    ///   says so, as [`Transient`](crate::BackendErrorKind::Transient). It still extends and releases locks:
-    ///   it cannot have forgotten those.
-    /// * A node that does not reveal how long its server has been running is
-    ///   [`Rejected`](crate::BackendErrorKind::Rejected): see
+    /// A server that restarts without its data forgets its locks, so it could grant a held lock to a second
+    /// client. The restart guard prevents this: a server's grant (its *vote*) does not count towards a quorum
+    /// until the server has been running for `max_ttl`. By then, every lock that the server forgot has either
+    /// expired or been extended, which stores it on a majority again.
+    ///
+    /// Every client of the same servers must set the same `max_ttl`. By default the guard is off, and a TTL
+    /// can be as long as [`MAX_TTL`](crate::MAX_TTL).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.max_ttl(Duration::from_secs(30)).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Effects and limits
+    ///
+    /// * Acquiring, extending or taking over a lock with a longer TTL fails with
+    ///   [`InvalidRequest::TtlTooLong`](crate::InvalidRequest::TtlTooLong).
+    /// * The reply of a recently started server is reported as a
+    ///   [`Transient`](crate::BackendErrorKind::Transient) error. That server still takes part in extending
+    ///   and releasing the locks that it stores.
+    /// * If a majority of the servers start or restart together, no client can acquire a lock for `max_ttl`.
+    /// * The reply of a server whose uptime is unknown is reported as
+    ///   [`Rejected`](crate::BackendErrorKind::Rejected), unless you set
     ///   [`unknown_uptime_votes`](Self::unknown_uptime_votes).
-    ///
-    /// Every client of the nodes has to use it, with the same value. When a majority of the nodes restarts at
-    /// once, nobody can lock anything for that time. A restart behind a proxy that keeps its clients'
-    /// connections is not seen.
+    /// * The guard cannot detect a restart behind a proxy that keeps the client's connection open.
     pub fn max_ttl(mut self, max_ttl: Duration) -> Self {
         self.admission.max_ttl = Some(max_ttl);
         self
     }
 
-    /// Lets nodes vote that cannot tell how long their server has been running, which leaves them without the
-    /// guard of [`max_ttl`](Self::max_ttl): a node over a connection of your own, a Cluster, a server that
-    /// does not allow `INFO`. The default is that they have no vote in a lock manager with a guard.
+    /// Lets a node count towards a quorum even if the restart guard cannot determine its uptime.
+    ///
+    /// The uptime is unknown for a caller-managed connection, for a Redis Cluster, and for a server that does
+    /// not allow `INFO`. By default, a lock manager with a [`max_ttl`](Self::max_ttl) does not count such a
+    /// node's grants. With this option the grants count, but the restart guard does not protect you if that
+    /// node loses its data.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.max_ttl(Duration::from_secs(30)).unknown_uptime_votes().build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn unknown_uptime_votes(mut self) -> Self {
         self.admission.unknown_uptime_votes = true;
         self
     }
 
-    /// Lets only those servers vote when a lock is acquired that reveal their role and have none of the
-    /// [risks](crate::ServerRisk) to locks: no replica or promoted replica, no eviction, and unless there is
-    /// a [`max_ttl`](Self::max_ttl) an append-only file. The others are
-    /// [`Rejected`](crate::BackendErrorKind::Rejected). The default is that they vote, and that the telemetry
-    /// warns of them.
+    /// Counts a server towards the quorum for a new lock only if its configuration is safe for locks.
+    ///
+    /// By default, a server with a known [risk](crate::ServerRisk) still counts, and the telemetry warns
+    /// about it. With this option, a server's reply is reported as
+    /// [`Rejected`](crate::BackendErrorKind::Rejected) in any of these cases:
+    ///
+    /// * The server does not report its role.
+    /// * The server is a replica, or was promoted from a replica.
+    /// * The server may evict keys when its memory is full.
+    /// * The server has no append-only file, and you have not set [`max_ttl`](Self::max_ttl).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.max_ttl(Duration::from_secs(30)).safe_servers_only().build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn safe_servers_only(mut self) -> Self {
         self.admission.safe_servers_only = true;
         self
     }
 
-    /// Gives each lock a note, which the nodes store beside its keys for as long as they live: a short text
-    /// that says who holds it. The default is none; [`LockRequest::note`](crate::LockRequest::note) sets it
-    /// for a single call. [`Note::of_process`] adds the host and the process:
+    /// Attaches a note to every lock: a short text that tells other clients and operators who holds it.
+    ///
+    /// There is no note by default. [`LockRequest::note`](crate::LockRequest::note) sets a note for a single
+    /// call.
+    ///
+    /// # Examples
     ///
     /// ```
-    /// # use redlock_core::{Note, RedlockBuilder};
-    /// # fn example(builder: RedlockBuilder) -> RedlockBuilder {
-    /// builder.note(Note::of_process("nightly report"))
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// use redlock_core::Note;
+    ///
+    /// // `of_process` adds the host and the process to your text.
+    /// let redlock = builder.note(Note::of_process("nightly report")).build()?;
+    /// # Ok(())
     /// # }
     /// ```
     ///
-    /// * [`LockBackend::inspect`] shows the note, and so does `redlock status`. A call that has a note
-    ///   itself, and whose last attempt is refused, has the holder's in its error:
-    ///   [`RoundReport::holder`](crate::RoundReport::holder).
-    /// * It is advisory: each note is sent once, in the background, when a lock was won and whenever it was
-    ///   extended, and it is removed when the lock is released, or expires with its keys. No lock waits for
-    ///   it, or fails with it.
-    /// * Whoever may read the keys of the nodes can read it. On a server it is at a key of its own, for
-    ///   which the user needs a permission.
+    /// # Where notes are shown
+    ///
+    /// [`Redlock::inspect`] and the `redlock status` command show the holder's note. If a call has a note of
+    /// its own and finds the lock held, its error includes the holder's note in
+    /// [`RoundReport::holder`](crate::RoundReport::holder). Any client that can read the servers' keys can
+    /// read a note, so keep secrets out of it.
+    ///
+    /// # How notes are stored
+    ///
+    /// Each server stores the note in a separate key, so the Redis user needs permission for that key. The
+    /// note is removed when the lock is released, or expires together with the lock.
+    ///
+    /// Notes are best effort. The client sends the note in the background after it acquires or extends the
+    /// lock, and does not retry. A lock never waits for its note, and never fails because the note could not
+    /// be stored.
     pub fn note(mut self, note: impl Into<Note>) -> Self {
         self.note = Some(note.into());
         self
     }
 
-    /// What telemetry calls this lock manager: the label `manager` of its metrics, and the field `manager` of
-    /// its spans and of its events at the levels warn and info. With it, each kind of work of a process has
-    /// series and alerts of its own, although no metric has names of resources. The default is none: the
-    /// label and the field are left out, and the managers of a process without a label add up.
+    /// Sets the name that identifies this lock manager in metrics and logs.
     ///
-    /// Use few, such as the name of a job: each makes about a hundred series. It is for operators only, and
-    /// nothing on the nodes depends on it.
+    /// Metrics never include lock names. To get separate time series and alerts for each kind of work, give
+    /// each kind its own lock manager and label. The label appears as `manager` on metrics, on spans, and on
+    /// events at the `warn` and `info` levels. It has no effect on locking.
+    ///
+    /// By default there is no label, and the metrics of all unlabelled managers in a process are added
+    /// together. Use only a few distinct labels, because each label creates about a hundred time series.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// let redlock = builder.label("billing").build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.label = Some(label.into());
         self
     }
 
-    /// The source of tokens and jitter: a function that fills a slice with random bytes, good enough for
-    /// secrets. Two lock managers with the same bytes hold the same lock together. The default is the
-    /// operating system's, which two processes never share, not even after a fork. The time goes into the
-    /// tokens as well, since virtual machines that were restored from one snapshot do share it for a while.
-    /// Use a seeded one to replay a test.
+    /// Replaces the source of the random bytes for tokens and jitter, for example to make a test repeatable.
+    ///
+    /// The closure `fill` must fill its slice with random bytes. Outside of tests, the bytes must be
+    /// cryptographically secure. Two lock managers that get the same bytes can generate the same token, and
+    /// then both hold the same lock.
+    ///
+    /// The default source is the operating system's, which gives different bytes to each process, even after
+    /// a fork. Virtual machines that were restored from the same snapshot can get identical bytes for a
+    /// while, so the library also mixes the time into each token.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(builder: redlock_core::RedlockBuilder) -> Result<(), redlock_core::ConfigError> {
+    /// // A seeded generator like this one is only suitable for tests.
+    /// let mut state: u64 = 42;
+    /// let seeded = move |bytes: &mut [u8]| {
+    ///     for byte in bytes {
+    ///         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+    ///         *byte = state.to_be_bytes()[0];
+    ///     }
+    /// };
+    /// let redlock = builder.entropy(seeded).build()?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn entropy(mut self, fill: impl FnMut(&mut [u8]) + Send + 'static) -> Self {
         self.entropy = Some(Entropy::new(fill));
         self
     }
 
-    /// Builds the lock manager. It sends nothing to any node.
+    /// Checks the options and creates the lock manager.
+    ///
+    /// This method sends nothing to the servers, so it succeeds even if they are down. The [`RedlockBuilder`]
+    /// page has an example.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`] when there are no nodes, two nodes have the same name, a value is out of its range, a
-    /// node cannot do what is required of it, or the runtime has no working timer.
+    /// Returns a [`ConfigError`] in any of these cases:
+    ///
+    /// * There are no nodes, or two nodes have the same name.
+    /// * An option's value is out of range.
+    /// * You set [`fenced`](Self::fenced) or [`note`](Self::note), and a backend does not support that
+    ///   feature.
+    /// * The runtime's timer or the operating system's random source does not work.
     pub fn build(self) -> Result<Redlock, ConfigError> {
         let drift = Drift::new(self.drift_factor)?;
         if self.node_timeout.is_some_and(|timeout| timeout.is_zero()) {

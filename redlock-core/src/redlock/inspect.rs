@@ -12,8 +12,13 @@ use crate::{
 };
 
 impl Redlock {
-    /// Who holds the lock on a name, and for how long, as most nodes say: with the beginning of its token, and
-    /// its [note](crate::Note) if it has one.
+    /// Returns whether the lock `name` is held, and if so, by whom and for how much longer.
+    ///
+    /// The holder is identified by the first few characters of its token, and by its [note](crate::Note) if
+    /// it set one. Use the result for logs and status pages only, because it may be out of date by the time
+    /// it arrives. For mutual exclusion, acquire the lock.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
@@ -21,19 +26,22 @@ impl Redlock {
     ///
     /// match redlock.inspect("nightly-report").await? {
     ///     KeyState::Held { holder, remaining, note, .. } => println!("{holder} {remaining:?} {note:?}"),
-    ///     _ => println!("free"),
+    ///     KeyState::Free => println!("the lock is free"),
     /// }
     /// # Ok(())
     /// # }
     /// ```
     ///
-    /// The answer is for people, and may be out of date when it comes: to do something only while nobody else
-    /// does, lock the name. A holder that the nodes without an answer may decide about counts as one.
+    /// # When servers disagree
+    ///
+    /// The lock is reported as held if a majority of the servers store the same token. It is also reported as
+    /// held if the servers that did not reply could complete such a majority.
     ///
     /// # Errors
     ///
-    /// [`Error::NoQuorum`] and [`Error::Rejected`] when too few nodes answer, and [`Error::InvalidRequest`] for
-    /// an empty name.
+    /// * [`Error::NoQuorum`] if too few servers replied.
+    /// * [`Error::Rejected`] if so many servers rejected the request that no quorum is possible.
+    /// * [`Error::InvalidRequest`] if `name` is empty.
     pub async fn inspect(&self, name: impl AsRef<str>) -> Result<KeyState, Error> {
         let states = self.inspect_all(&Resources::from(name.as_ref())).await?;
         Ok(states.into_iter().next().unwrap_or(KeyState::Free))

@@ -17,14 +17,31 @@ use crate::{
     terms::{Options, Terms},
 };
 
-/// A request for a lock: await it, or change its options first.
+/// A request for a lock, which you can configure before you await it.
 ///
-/// [`Redlock::lock`](crate::Redlock::lock) creates one that returns a [`Lock`].
-/// [`Redlock::using`](crate::Redlock::using) creates one that runs a routine under the lock; then `R` is
-/// [`Using`](crate::Using).
+/// The request sends nothing until it is awaited. Its options start with the lock manager's settings, and
+/// changing them affects only this call.
 ///
-/// `tokio::spawn`, `JoinSet` and `join_all` take a future, which is the request's
-/// [`into_future`](IntoFuture::into_future):
+/// Awaiting a request from [`Redlock::lock`](crate::Redlock::lock) returns a [`Lock`]. Awaiting a request
+/// from [`Redlock::using`](crate::Redlock::using) runs a closure under the lock and returns the closure's
+/// value. In that case, the type parameter `R` is [`Using`](crate::Using).
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// let lock = redlock
+///     .lock("report", Duration::from_secs(10))
+///     .acquire_timeout(Duration::from_secs(5))
+///     .note("nightly report")
+///     .await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// A request implements [`IntoFuture`] rather than `Future`. To pass it to `tokio::spawn`, a `JoinSet` or
+/// `join_all`, call [`into_future`](IntoFuture::into_future) first:
 ///
 /// ```
 /// use std::time::Duration;
@@ -53,7 +70,24 @@ pub struct LockRequest<R = ()> {
 }
 
 impl<R> LockRequest<R> {
-    /// As [`RedlockBuilder::retry_count`](crate::RedlockBuilder::retry_count), for this call.
+    /// Sets how many times this call retries after a [delay](Self::retry_delay).
+    ///
+    /// The default is the lock manager's [`retry_count`](crate::RedlockBuilder::retry_count), which is 3
+    /// unless you changed it. With 0, the call does not wait for the holder.
+    ///
+    /// Attempts that follow a release notification or a split vote do not count, so the call can make more
+    /// than `count + 1` attempts. Use [`max_attempts`](Self::max_attempts) for a hard limit.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// // Ten delays of about 200 ms each: the call gives up after about 2 s.
+    /// let lock = redlock.lock("report", Duration::from_secs(10)).retry_count(10).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn retry_count(mut self, count: u32) -> Self {
         self.options.retry.count = Some(count);
         self.options.counts_retries = true;
@@ -87,27 +121,95 @@ impl<R> LockRequest<R> {
         self
     }
 
-    /// As [`RedlockBuilder::retry_forever`](crate::RedlockBuilder::retry_forever), for this call. If the
-    /// manager has [delays of its own](crate::RedlockBuilder::retry_delays), the last one is repeated.
+    /// Makes this call retry until it acquires the lock.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let lock = redlock.lock("leader", Duration::from_secs(10)).retry_forever().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # When the call still ends
+    ///
+    /// The call still fails on an error that retrying cannot fix, such as [`Error::Rejected`] for a wrong
+    /// password. An [`acquire_timeout`](Self::acquire_timeout) or [`max_attempts`](Self::max_attempts) also
+    /// still applies, whether you set it on this call or on the lock manager. To stop waiting yourself, drop
+    /// the future.
+    ///
+    /// If the lock manager has [custom delays](crate::RedlockBuilder::retry_delays) and the call uses them
+    /// up, the call repeats the last delay.
     pub fn retry_forever(mut self) -> Self {
         self.options.retry.count = None;
         self.options.counts_retries = true;
         self
     }
 
-    /// As [`RedlockBuilder::retry_delay`](crate::RedlockBuilder::retry_delay), for this call.
+    /// Sets how long this call waits after a failed attempt, before [jitter](Self::retry_jitter) is applied.
+    ///
+    /// The default is the lock manager's [`retry_delay`](crate::RedlockBuilder::retry_delay), which is 200 ms
+    /// unless you changed it. The call retries sooner if the servers notify it that the lock was released.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let ttl = Duration::from_secs(10);
+    /// let lock = redlock.lock("report", ttl).retry_delay(Duration::from_secs(1)).retry_count(30).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn retry_delay(mut self, delay: Duration) -> Self {
         self.options.retry.delay.set_delay(delay);
         self
     }
 
-    /// As [`RedlockBuilder::retry_jitter`](crate::RedlockBuilder::retry_jitter), for this call.
+    /// Sets the longest random time that this call adds to or subtracts from each retry delay.
+    ///
+    /// Jitter keeps competing clients from retrying at the same instant. The default is the lock manager's
+    /// [`retry_jitter`](crate::RedlockBuilder::retry_jitter), which is 100 ms unless you changed it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// // Each delay lasts between 40 ms and 60 ms.
+    /// let lock = redlock
+    ///     .lock("report", Duration::from_secs(10))
+    ///     .retry_delay(Duration::from_millis(50))
+    ///     .retry_jitter(Duration::from_millis(10))
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn retry_jitter(mut self, jitter: Duration) -> Self {
         self.options.retry.delay.set_jitter(jitter);
         self
     }
 
-    /// As [`RedlockBuilder::retry_delays`](crate::RedlockBuilder::retry_delays), for this call.
+    /// Gives this call a custom sequence of retry delays, such as an exponential backoff.
+    ///
+    /// The closure `delays` returns an iterator, whose values replace the retry delay and the jitter. The
+    /// call gives up when the iterator ends or when it reaches another limit. The default retry count of 3 is
+    /// such a limit, so add [`retry_forever`](Self::retry_forever) to use the whole sequence.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// // The delays are 50 ms, 100 ms and so on up to 1.6 s. After the sixth retry, the call gives up.
+    /// let backoff = || (0..6).map(|power| Duration::from_millis(50 << power));
+    /// let ttl = Duration::from_secs(10);
+    /// let lock = redlock.lock("report", ttl).retry_forever().retry_delays(backoff).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn retry_delays<F, I>(mut self, delays: F) -> Self
     where
         F: Fn() -> I + Send + Sync + 'static,
@@ -119,101 +221,214 @@ impl<R> LockRequest<R> {
         self
     }
 
-    /// Tries for all of this time (or for 50 ms, when that is longer), counted from the first poll, and
-    /// then gives up. The retry count of the lock manager does not apply, but one that this call sets does.
-    /// If the manager has [delays of its own](crate::RedlockBuilder::retry_delays), the last one is
-    /// repeated. The default is [that of the lock manager](crate::RedlockBuilder::acquire_timeout).
+    /// Makes this call retry for up to `timeout`, and then give up, even if the servers do not respond.
     ///
-    /// Part of it is reserved for the last attempt: one and a half times the longest attempt of this call so
-    /// far, but at least 50 ms. Before the first attempt has ended, it is a quarter of the timeout, or the
-    /// node timeout if that is shorter.
+    /// This is usually the best way to limit the wait, because it states your deadline directly. The default
+    /// is the lock manager's [`acquire_timeout`](crate::RedlockBuilder::acquire_timeout), if it has one.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let ttl = Duration::from_secs(10);
+    /// let lock = redlock.lock("printer", ttl).acquire_timeout(Duration::from_secs(5)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Timing and other limits
+    ///
+    /// The time counts from the first poll. A timeout below 50 ms is raised to 50 ms, so that the first
+    /// attempt has time to finish. The call starts its last attempt shortly before the deadline, so it can
+    /// fail slightly early.
+    ///
+    /// The timeout replaces the lock manager's retry count. A [`retry_count`](Self::retry_count) that you set
+    /// on this call still applies, and so does any [`max_attempts`](Self::max_attempts). If the lock manager
+    /// has [custom delays](crate::RedlockBuilder::retry_delays) and the call uses them up, the call repeats
+    /// the last delay.
     pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
         self.options.retry.acquire_timeout = Some(timeout);
         self.options.sets_timeout = true;
         self
     }
 
-    /// Sets the longest time for which the lock is valid, counted from the attempt that acquired it. There is
-    /// no limit by default.
+    /// Sets the longest time for which the lock is valid, so that a job that hangs cannot keep it forever.
     ///
-    /// Use this to stop a job that hangs. When the time has passed, every [`Lease`](crate::Lease) becomes
-    /// invalid, [`Lock::keep_alive`] stops extending the lock, and [`using`](LockRequest::using) cancels its
-    /// closure and returns [`Error::Lost`]. Other clients can acquire the lock once it and all of its leases
-    /// have been dropped, or once its TTL has expired. An explicit call to [`Lock::extend`] may exceed the
-    /// limit.
+    /// The time counts from the attempt that acquired the lock. There is no limit by default.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// # async fn backup() {}
+    /// // If the backup takes more than 10 minutes, it is cancelled and the call returns `Error::Lost`.
+    /// let job = redlock.using("backup", Duration::from_secs(10), |_lease| backup());
+    /// job.max_hold(Duration::from_secs(600)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # When the limit is reached
+    ///
+    /// Every [`Lease`](crate::Lease) becomes invalid, and [`Lock::keep_alive`] stops extending the lock.
+    /// [`using`](LockRequest::using) cancels its closure and returns [`Error::Lost`]. Other clients can
+    /// acquire the lock once it and all of its leases have been dropped, or once its TTL has expired. An
+    /// explicit call to [`Lock::extend`] may exceed the limit.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.options.hold.max = Some(max_hold);
         self
     }
 
     /// Sets the shortest time for which the lock excludes other clients, even if the work finishes sooner.
-    /// There is no minimum by default.
     ///
     /// Use this to run a scheduled job once per period on one of many machines. Without a minimum, a short
     /// job could finish before a machine with a late clock starts, and that machine would run the job again.
     /// Choose a time that is longer than the clock skew between your machines, and shorter than the period.
+    /// There is no minimum by default.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// # async fn send_digest() {}
+    /// use redlock_core::Error;
+    ///
+    /// // Every machine runs this code once an hour, but only the first machine sends the digest.
+    /// let job = redlock.using("digest", Duration::from_secs(10), |_lease| send_digest());
+    /// match job.retry_count(0).min_hold(Duration::from_secs(300)).await {
+    ///     Ok(()) | Err(Error::Contended(_)) => {}
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # How long the keys remain
     ///
     /// The time counts from the start of the attempt that acquired the lock. If you unlock or drop the lock
-    /// before it has passed, the keys remain and expire when the minimum ends, even if the process exits.
-    /// [`Lock::unlock`] then returns [`UnlockOutcome::Kept`](crate::UnlockOutcome::Kept).
+    /// before that time has passed, the keys remain and expire when the minimum ends, even if the process
+    /// exits. [`Lock::unlock`] then returns [`UnlockOutcome::Kept`](crate::UnlockOutcome::Kept).
     ///
-    /// * The drift allowance adds 1% to the minimum by default, so a minimum of 23 h 50 min lasts for 24 h 4
-    ///   min.
+    /// * The allowance for [clock drift](crate::RedlockBuilder::drift_factor) adds 1% to the minimum by
+    ///   default, so a minimum of 23 h 50 min lasts for 24 h 4 min.
     /// * The keys remain until their TTL expires instead if the process crashes, if the servers are
     ///   unreachable when the work ends, or if a backend cannot [shorten](crate::LockBackend::shorten) keys.
-    /// * If the minimum is longer than the TTL, the keys are created with a TTL that covers it. That TTL must
-    ///   not exceed [`max_ttl`](crate::RedlockBuilder::max_ttl).
+    /// * If the minimum is longer than the TTL, the keys are created with a TTL that covers the minimum. That
+    ///   TTL must not exceed [`max_ttl`](crate::RedlockBuilder::max_ttl).
     /// * The minimum does not apply to a call that is cancelled before it has acquired the lock, or to a lock
     ///   that was lost.
     ///
-    /// A `min_hold` over [`max_hold`](Self::max_hold) is
-    /// [`InvalidRequest::MinHoldTooLong`](crate::InvalidRequest::MinHoldTooLong).
+    /// # Errors
+    ///
+    /// The request fails with [`InvalidRequest::MinHoldTooLong`](crate::InvalidRequest::MinHoldTooLong) if
+    /// `min_hold` is longer than [`max_hold`](Self::max_hold).
     pub fn min_hold(mut self, min_hold: Duration) -> Self {
         self.options.hold.min = Some(min_hold);
         self
     }
 
-    /// As [`RedlockBuilder::fenced`](crate::RedlockBuilder::fenced), for this call. With a backend that has
-    /// no fencing tokens it fails as
-    /// [`InvalidRequest::FencingUnsupported`](crate::InvalidRequest::FencingUnsupported).
+    /// Gives this lock a fencing token, a number that increases each time the lock is acquired.
+    ///
+    /// Read the number with [`Lock::fence`], and send it with every read and write. Your data store can then
+    /// reject a late write from a client whose lock has expired.
+    /// [`RedlockBuilder::fenced`](crate::RedlockBuilder::fenced) turns on fencing tokens for every call, and
+    /// explains what keeps them in order.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let lock = redlock.lock("account:7", Duration::from_secs(10)).fenced().await?;
+    /// let fence = lock.fence().expect("the request is fenced");
+    /// // Send `fence` to your data store with every read and write.
+    /// lock.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The request fails with
+    /// [`InvalidRequest::FencingUnsupported`](crate::InvalidRequest::FencingUnsupported) if a backend does
+    /// not support fencing tokens.
     pub fn fenced(mut self) -> Self {
         self.options.fenced = true;
         self
     }
 
-    /// Shares the lock with any number of others that ask for it like this, on all machines: they read what
-    /// it guards. Whoever asks for it otherwise, with this library or another one, waits until all of them
-    /// have left, and then keeps them out. The default is a lock that keeps everybody out.
+    /// Requests a shared lock, which is the read side of a read-write lock.
+    ///
+    /// Any number of clients (the *readers*) can hold a shared lock at the same time. A client that requests
+    /// the same name without `shared` is a *writer*, even if it uses another Redlock library. A writer waits
+    /// until all readers have released the lock, and then excludes them. Locks are exclusive by default.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
-    /// let reading = redlock.lock("index", Duration::from_secs(10)).shared().await?;
-    /// # drop(reading);
+    /// let ttl = Duration::from_secs(10);
+    ///
+    /// // Any number of clients can read the index at the same time.
+    /// let reader = redlock.lock("index", ttl).shared().await?;
+    /// reader.unlock().await?;
+    ///
+    /// // A writer has the index to itself.
+    /// let writer = redlock.lock("index", ttl).retry_forever().await?;
+    /// writer.unlock().await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
-    /// * New readers do not keep a call of this library out for ever: once readers have refused it, they
-    ///   wait until it had its turn, or has given up. So do not read again under a shared lock: the second
-    ///   call waits for a call that waits for the first. Pass the [`Lease`](crate::Lease) on.
-    /// * A shared lock has no fencing token, also where the lock manager is
-    ///   [fenced](crate::RedlockBuilder::fenced). Of the notes of several readers, the last one is there.
-    ///   Everything else is as for any lock.
-    /// * It does not become an exclusive one: release it, and lock again.
+    /// # Differences from an exclusive lock
     ///
-    /// With a backend that [cannot share](crate::LockBackend::can_share) it fails as
-    /// [`InvalidRequest::SharingUnsupported`](crate::InvalidRequest::SharingUnsupported), and for one of
-    /// several names, or with [`fenced`](Self::fenced), as
-    /// [`InvalidRequest::NotShareable`](crate::InvalidRequest::NotShareable).
+    /// * Readers cannot starve a writer that uses this library. Once a writer is waiting, new readers wait
+    ///   until the writer has had its turn or has given up.
+    /// * Do not request a shared lock that you already hold. This can deadlock: the second call waits for a
+    ///   writer, and the writer waits for the first call's lock. Pass the [`Lease`](crate::Lease) to the
+    ///   inner code instead.
+    /// * You cannot upgrade a shared lock to an exclusive lock. Release it, and then acquire the exclusive
+    ///   lock.
+    /// * A shared lock has no fencing token, even if the lock manager is
+    ///   [fenced](crate::RedlockBuilder::fenced).
+    /// * If several readers set a [note](Self::note), the servers keep only the latest note.
+    ///
+    /// # Errors
+    ///
+    /// * [`InvalidRequest::SharingUnsupported`](crate::InvalidRequest::SharingUnsupported) if a backend does
+    ///   not [support shared locks](crate::LockBackend::can_share).
+    /// * [`InvalidRequest::NotShareable`](crate::InvalidRequest::NotShareable) if the request comes from
+    ///   [`lock_any`](crate::Redlock::lock_any) or a [`Semaphore`](crate::Semaphore), or if you call
+    ///   [`fenced`](Self::fenced) on it and the lock manager is not fenced.
     pub fn shared(mut self) -> Self {
         self.options.shared = true;
         self
     }
 
-    /// As [`RedlockBuilder::note`](crate::RedlockBuilder::note), for this call. With a backend that cannot
-    /// store notes it fails as
-    /// [`InvalidRequest::NotesUnsupported`](crate::InvalidRequest::NotesUnsupported).
+    /// Attaches a note to this lock: a short text that tells other clients and operators who holds it.
+    ///
+    /// The note replaces the lock manager's note for this call.
+    /// [`RedlockBuilder::note`](crate::RedlockBuilder::note) explains where notes are shown and how they are
+    /// stored.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let lock = redlock.lock("schema", Duration::from_secs(10)).note("migration 42").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The request fails with [`InvalidRequest::NotesUnsupported`](crate::InvalidRequest::NotesUnsupported)
+    /// if a backend cannot store notes.
     pub fn note(mut self, note: impl Into<Note>) -> Self {
         self.options.note = Some(note.into());
         self

@@ -11,10 +11,27 @@ use crate::{
     terms::MAX_PERMITS,
 };
 
-/// At most so many holders at a time, on all machines; from [`Redlock::semaphore`].
+/// A distributed semaphore, which limits how many clients can work at the same time.
 ///
-/// Each of its permits is a lock like any other. Permit 3 of `exports` is the lock `exports:permit:3`, and
-/// the first one has the number 1: so any client of Redlock can take part.
+/// Create one with [`Redlock::semaphore`]. The semaphore has a fixed number of *permits*, and each permit is
+/// an ordinary [`Lock`](crate::Lock) with a TTL. If a holder crashes, its permit therefore becomes free
+/// again.
+///
+/// Permits are numbered from 1, and permit 3 of the semaphore `exports` is the lock `exports:permit:3`. A
+/// client that uses another Redlock library can share the semaphore by locking these names.
+///
+/// # Examples
+///
+/// ```
+/// # use std::time::Duration;
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// let exports = redlock.semaphore("exports", 5);
+/// let permit = exports.lock(Duration::from_secs(10)).retry_forever().await?;
+/// // At most five clients run this part at the same time.
+/// permit.unlock().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Semaphore {
     redlock: Redlock,
@@ -23,27 +40,35 @@ pub struct Semaphore {
 }
 
 impl Redlock {
-    /// A semaphore with so many permits. It sends nothing.
+    /// Creates a [`Semaphore`] that at most `permits` clients can hold at the same time.
+    ///
+    /// This method sends nothing to the servers. Clients share a semaphore by using the same `name`.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # use std::time::Duration;
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
     /// let exports = redlock.semaphore("exports", 5);
-    /// let permit = exports.lock(Duration::from_secs(10)).retry_forever().await?;
-    /// // ... at most five do this at a time ...
-    /// permit.unlock().await?;
+    /// let rows = exports.using(Duration::from_secs(10), |_lease| async { 42 }).retry_forever().await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
-    /// There are never more holders than permits, as each permit is a lock. Where clients differ in the number of
-    /// permits, for example during a deployment, the highest one is the bound. A call that is refused asks the
-    /// nodes for all permits at once, so a semaphore should have no more than some hundreds.
+    /// # Choosing the number of permits
     ///
-    /// A request fails with [`InvalidRequest::NoResources`](crate::InvalidRequest::NoResources) if there are no
-    /// permits, with [`InvalidRequest::TooManyPermits`](crate::InvalidRequest::TooManyPermits) if there are more
-    /// than 10,000, and with [`InvalidRequest::EmptyResource`](crate::InvalidRequest::EmptyResource) if the name
-    /// is empty.
+    /// Use no more than a few hundred permits, because a call that finds its permit held asks the servers
+    /// about all of the permits at once. If clients disagree about the number, for example during a
+    /// deployment, the highest number limits the holders.
+    ///
+    /// # Invalid arguments
+    ///
+    /// The arguments are checked when you request a permit. The request fails with:
+    ///
+    /// * [`InvalidRequest::NoResources`](crate::InvalidRequest::NoResources) if `permits` is 0.
+    /// * [`InvalidRequest::TooManyPermits`](crate::InvalidRequest::TooManyPermits) if `permits` exceeds
+    ///   10,000.
+    /// * [`InvalidRequest::EmptyResource`](crate::InvalidRequest::EmptyResource) if `name` is empty.
     #[must_use]
     pub fn semaphore(&self, name: impl AsRef<str>, permits: u32) -> Semaphore {
         let name = name.as_ref();
@@ -56,17 +81,63 @@ impl Redlock {
 }
 
 impl Semaphore {
-    /// Takes one of the permits for `ttl`, as [`Redlock::lock_any`] takes one of several locks.
+    /// Acquires one permit for `ttl`, and retries if all permits are held.
+    ///
+    /// The permit is a [`Lock`](crate::Lock), which you extend and release as usual. By default, the request
+    /// retries for about 0.6 s. [`Redlock::lock_any`] explains how the call finds a free permit.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// let exports = redlock.semaphore("exports", 5);
+    /// let permit = exports.lock(Duration::from_secs(10)).acquire_timeout(Duration::from_secs(60)).await?;
+    /// // Run the export here.
+    /// permit.unlock().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// The request returns the same errors as [`Redlock::lock`]. Here, [`Error::Contended`] means that all
+    /// permits are held.
     pub fn lock(&self, ttl: Duration) -> LockRequest {
         self.redlock.lock_any(self.names.clone(), ttl).with_permits(self.permits)
     }
 
-    /// As [`Semaphore::lock`], with a single attempt.
+    /// Tries to acquire one permit without waiting for a holder, and returns [`Error::Contended`] if all
+    /// permits are held.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// use redlock_core::Error;
+    ///
+    /// match redlock.semaphore("exports", 5).try_lock(Duration::from_secs(10)).await {
+    ///     Ok(permit) => {
+    ///         // Run the export here.
+    ///         permit.unlock().await?;
+    ///     }
+    ///     Err(Error::Contended(_)) => println!("five exports are already running"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn try_lock(&self, ttl: Duration) -> LockRequest {
         self.lock(ttl).retry_count(0)
     }
 
-    /// Who has each of the permits, as [`Redlock::inspect`] says it of a lock.
+    /// Returns the state of every permit, starting with permit 1.
+    ///
+    /// Each entry says whether the permit is free or who holds it. As with [`Redlock::inspect`], the result
+    /// may be out of date by the time it arrives.
+    ///
+    /// # Examples
     ///
     /// ```
     /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
@@ -74,18 +145,38 @@ impl Semaphore {
     ///
     /// let permits = redlock.semaphore("exports", 5).inspect().await?;
     /// let free = permits.iter().filter(|permit| **permit == KeyState::Free).count();
+    /// println!("{free} of {} permits are free", permits.len());
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     ///
-    /// Those of [`Redlock::inspect`].
+    /// * [`Error::NoQuorum`] if too few servers replied.
+    /// * [`Error::Rejected`] if so many servers rejected the request that no quorum is possible.
+    /// * [`Error::InvalidRequest`] if the semaphore has an empty name or no permits.
     pub async fn inspect(&self) -> Result<Vec<KeyState>, Error> {
         self.redlock.inspect_all(&self.names).await
     }
 
-    /// Runs `routine` under one of the permits, as [`Redlock::using`] does under a lock.
+    /// Acquires one permit, runs the closure `routine` while extending the permit, and then releases the
+    /// permit.
+    ///
+    /// If the permit is lost, the closure is cancelled and the request returns [`Error::Lost`].
+    /// [`Redlock::using`] describes the errors and cancellation in detail.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// # async fn export() -> u64 { 42 }
+    /// let exports = redlock.semaphore("exports", 5);
+    /// let rows = exports.using(Duration::from_secs(10), |_lease| export()).retry_forever().await?;
+    /// println!("exported {rows} rows");
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn using<F, Fut>(&self, ttl: Duration, routine: F) -> LockRequest<Using<F>>
     where
         F: FnOnce(Lease) -> Fut,

@@ -16,15 +16,36 @@ use crate::{
     redlock::request::LockRequest,
 };
 
-/// The routine of a [`LockRequest`] that comes from [`Redlock::using`](crate::Redlock::using).
+/// The closure that a [`LockRequest`] will run under its lock.
+///
+/// [`Redlock::using`](crate::Redlock::using) returns a `LockRequest<Using<F>>`. You never create a `Using`
+/// yourself, and you need its name only to write down the type of such a request.
 #[derive(Clone)]
 pub struct Using<F> {
     routine: F,
 }
 
 impl LockRequest {
-    /// As [`Redlock::using`](crate::Redlock::using), with the options of this request. More options can
-    /// follow.
+    /// Makes this request run the closure `routine` under the lock, instead of returning the lock.
+    ///
+    /// The lock is extended while the closure runs and released afterwards, as
+    /// [`Redlock::using`](crate::Redlock::using) describes. This method lets you do the same with any
+    /// request, such as one from [`try_lock`](crate::Redlock::try_lock) or
+    /// [`lock_any`](crate::Redlock::lock_any). You can set options before or after it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+    /// redlock
+    ///     .lock_any(["gpu:0", "gpu:1"], Duration::from_secs(10))
+    ///     .retry_forever()
+    ///     .using(|lease| async move { println!("training on {}", lease.name()) })
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn using<F, Fut>(self, routine: F) -> LockRequest<Using<F>>
     where
         F: FnOnce(Lease) -> Fut,
@@ -98,8 +119,11 @@ impl<F> fmt::Debug for Using<F> {
     }
 }
 
-/// Acquires a lock, runs a routine under it, and releases it. It can be sent to another thread when the
-/// routine can.
+/// The future that acquires a lock, runs a closure under it, and releases the lock.
+///
+/// Awaiting a request from [`Redlock::using`](crate::Redlock::using) creates this future for you. Call
+/// [`into_future`](IntoFuture::into_future) on the request if you need the future itself, for example for
+/// `tokio::spawn`. The future is `Send` if the closure, the closure's future and its output are all `Send`.
 // Written out: an `async` block has no name, and a boxed one would have to say whether it can be sent.
 #[must_use = "futures do nothing unless they are polled"]
 pub struct UsingFuture<F, Fut: Future>(Stage<F, Fut>);
@@ -205,7 +229,7 @@ where
                     self.0 = Stage::Releasing { unlock, output };
                     return Poll::Pending;
                 }
-                Stage::Ended => panic!("polled after it has ended"),
+                Stage::Ended => panic!("`UsingFuture` was polled after it completed"),
             }
         }
     }
