@@ -9,9 +9,10 @@ use std::sync::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use redis::{Cmd, IntoConnectionInfo, Script, Value, aio::MultiplexedConnection, io::tcp::TcpSettings};
 use redlock_fred::fred::{
+    bytes_utils::Str,
     clients::Client,
-    interfaces::ClientLike,
-    types::{Builder, ClusterHash, CustomCommand, Value as FredValue, config::Config},
+    interfaces::{ClientLike, KeysInterface, LuaInterface},
+    types::{Builder, Expiration, SetOptions, Value as FredValue, config::Config},
 };
 
 use super::TTL;
@@ -63,41 +64,49 @@ impl Floor {
         // No other floor of this run has it. It is no secret: a random one would only cost time.
         let number = self.last.fetch_add(1, Ordering::Relaxed);
         let token = format!("{:024x}{number:016x}", Arc::as_ptr(&self.last) as usize);
-        let ttl = TTL.as_millis().to_string();
-        self.ask("SET", &[resource, &token, "NX", "PX", &ttl]).await
-            && self.ask("EVALSHA", &[&self.script, "1", resource, &token]).await
-    }
-
-    /// Returns whether a majority has done it.
-    async fn ask(&self, command: &'static str, arguments: &[&str]) -> bool {
         match &*self.nodes {
             Nodes::RedisRs(nodes) => {
-                let bytes = arguments.iter().map(|argument| argument.len()).sum::<usize>();
-                let mut packed = Cmd::with_capacity(1 + arguments.len(), command.len() + bytes);
-                packed.arg(command).arg(arguments);
-                let packed = Arc::new(packed);
-                let request = |node: &MultiplexedConnection| {
-                    let (mut node, packed) = (node.clone(), packed.clone());
-                    async move {
-                        matches!(node.send_packed_command(&packed).await, Ok(Value::Okay | Value::Int(1)))
-                    }
-                };
-                majority(nodes.iter().map(request).collect()).await
+                let ttl = TTL.as_millis().to_string();
+                ask(nodes, "SET", &[resource, &token, "NX", "PX", &ttl]).await
+                    && ask(nodes, "EVALSHA", &[&self.script, "1", resource, &token]).await
             }
-            Nodes::Fred(nodes) => {
-                let request = |node: &Client| {
-                    let command = CustomCommand::new_static(command, ClusterHash::FirstKey, false);
-                    let arguments: Vec<FredValue> = arguments.iter().map(|text| (*text).into()).collect();
-                    let node = node.clone();
-                    async move {
-                        let reply: Result<FredValue, _> = node.custom(command, arguments).await;
-                        reply.is_ok_and(|reply| reply.is_ok() || reply.as_i64() == Some(1))
-                    }
-                };
-                majority(nodes.iter().map(request).collect()).await
-            }
+            Nodes::Fred(nodes) => self.cycle_with_fred(nodes, resource, &token).await,
         }
     }
+
+    /// Locks and unlocks with fred's typed commands, which make a faster baseline than its `custom` command.
+    async fn cycle_with_fred(&self, nodes: &[Client], resource: &str, token: &str) -> bool {
+        // Clones of a `Str` share its text, so the requests to all nodes need only one copy.
+        let [resource, token, script] = [resource, token, &*self.script].map(Str::from);
+        let set = |node: &Client| {
+            let (node, resource, token) = (node.clone(), resource.clone(), token.clone());
+            async move {
+                let ttl = Some(Expiration::PX(TTL.as_millis() as i64));
+                let reply: Result<FredValue, _> =
+                    node.set(resource, token, ttl, Some(SetOptions::NX), false).await;
+                reply.is_ok_and(|reply| reply.is_ok())
+            }
+        };
+        let release = |node: &Client| {
+            let (node, script, resource, token) =
+                (node.clone(), script.clone(), resource.clone(), token.clone());
+            async move { matches!(node.evalsha(script, resource, token).await, Ok(1_i64)) }
+        };
+        majority(nodes.iter().map(set).collect()).await && majority(nodes.iter().map(release).collect()).await
+    }
+}
+
+/// Sends a command with redis-rs, and returns whether it succeeded on a majority of the nodes.
+async fn ask(nodes: &[MultiplexedConnection], command: &'static str, arguments: &[&str]) -> bool {
+    let bytes = arguments.iter().map(|argument| argument.len()).sum::<usize>();
+    let mut packed = Cmd::with_capacity(1 + arguments.len(), command.len() + bytes);
+    packed.arg(command).arg(arguments);
+    let packed = Arc::new(packed);
+    let request = |node: &MultiplexedConnection| {
+        let (mut node, packed) = (node.clone(), packed.clone());
+        async move { matches!(node.send_packed_command(&packed).await, Ok(Value::Okay | Value::Int(1))) }
+    };
+    majority(nodes.iter().map(request).collect()).await
 }
 
 /// Waits for a majority, and lets the rest finish by themselves.
