@@ -17,6 +17,7 @@ mod distance;
 mod faults;
 mod floor;
 mod held;
+mod overload;
 mod processes;
 mod sharing;
 mod table;
@@ -119,6 +120,7 @@ const ROWS: &[Row] = &[
     ("limit", cycles::limit),
     ("fencing", sharing::fencing),
     ("sharing", sharing::sharing),
+    ("overload", overload::overload),
 ];
 const ROUNDS: usize = 7;
 /// Of the locks that are only locked and unlocked.

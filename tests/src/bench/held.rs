@@ -74,8 +74,8 @@ fn name(kind: &str, number: usize) -> String {
     format!("{kind}:{number:06}")
 }
 
-/// In bytes.
-fn resident() -> f64 {
+/// Returns the resident memory of this process, in bytes.
+pub(crate) fn resident() -> f64 {
     let pages = fs::read_to_string("/proc/self/statm").expect("Linux");
     let pages: f64 = pages.split(' ').nth(1).and_then(|pages| pages.parse().ok()).expect("a number of pages");
     pages * rustix::param::page_size() as f64

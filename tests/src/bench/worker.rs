@@ -16,6 +16,7 @@ use tokio::time::sleep;
 use super::{
     contender::{micros, plain},
     held::{Grants, hold},
+    overload::Scenario,
 };
 use crate::{adapter::Adapter, chaos::now};
 
@@ -32,6 +33,8 @@ pub(crate) enum Order {
     Unlock,
     /// Holds many locks for a while, and keeps them. The reply is [`Held`](super::held::Held).
     Hold { locks: usize, ttl: Duration },
+    /// Runs a scenario of the row `overload`. The reply is the list of its figures.
+    Overload(Scenario),
 }
 
 /// What the turns of a worker were like.
@@ -98,7 +101,7 @@ async fn work(urls: Vec<String>) {
     let redlock = if urls.is_empty() {
         Redlock::builder(TokioRuntime::current()).nodes([Grants, Grants, Grants])
     } else {
-        Adapter::RedisRs.manager_of(urls)
+        Adapter::RedisRs.manager_of(urls.clone())
     };
     let redlock = redlock.build().expect("nodes");
     let (mut kept, mut held) = (None, Vec::new());
@@ -127,6 +130,7 @@ async fn work(urls: Vec<String>) {
                 json(&before)
             }
             Order::Hold { locks, ttl } => json(&hold(&redlock, locks, ttl, &mut held).await),
+            Order::Overload(scenario) => json(&scenario.run(&urls)),
         };
         println!("{reply}");
     }
