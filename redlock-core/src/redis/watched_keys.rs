@@ -43,6 +43,28 @@ struct Watching<W> {
     names: Vec<Arc<str>>,
     eager: bool,
     waker: W,
+    counts: Counts,
+}
+
+/// Counts the keys that keep a watch from ending, so that an event need not look at the watch's other keys.
+#[derive(Debug, Default)]
+struct Counts {
+    /// The keys that are not known to be free. Any watch ends when a reply leaves none of them.
+    not_free: usize,
+    /// The keys that are held or being read. An eager watch ends when a notification leaves none of them.
+    held_or_asked: usize,
+}
+
+impl Counts {
+    fn add(&mut self, known: Known) {
+        self.not_free += usize::from(known != Known::Free);
+        self.held_or_asked += usize::from(matches!(known, Known::Held | Known::Asked { .. }));
+    }
+
+    fn remove(&mut self, known: Known) {
+        self.not_free -= usize::from(known != Known::Free);
+        self.held_or_asked -= usize::from(matches!(known, Known::Held | Known::Asked { .. }));
+    }
 }
 
 impl<W> WatchedKeys<W> {
@@ -51,7 +73,7 @@ impl<W> WatchedKeys<W> {
     pub(super) fn add(&mut self, resources: &Resources, eager: bool, waker: W) -> u64 {
         let number = self.next;
         self.next += 1;
-        let mut names = Vec::new();
+        let (mut names, mut counts) = (Vec::new(), Counts::default());
         for name in resources.iter() {
             let known = self.keys.get_key_value(name);
             let name = known.map_or_else(|| Arc::from(name), |(name, _)| name.clone());
@@ -59,14 +81,15 @@ impl<W> WatchedKeys<W> {
                 self.unread.insert(name.clone());
                 Key { known: Known::Nothing, watches: BTreeSet::new() }
             });
-            key.watches.insert(number);
-            names.push(name);
+            if key.watches.insert(number) {
+                counts.add(key.known);
+                names.push(name);
+            }
         }
         // If all of them are known to be free, nothing else would end it.
-        if names.iter().all(|name| self.keys[name].known == Known::Free) {
-            names.iter().for_each(|name| self.read_again(name));
-        }
-        self.watches.insert(number, Watching { names, eager, waker });
+        let stale = if counts.not_free == 0 { names.clone() } else { Vec::new() };
+        self.watches.insert(number, Watching { names, eager, waker, counts });
+        stale.iter().for_each(|name| self.read_again(name));
         number
     }
 
@@ -90,59 +113,37 @@ impl<W> WatchedKeys<W> {
         let names: Vec<_> = self.unread.iter().take(most).cloned().collect();
         for name in &names {
             self.unread.remove(name);
-            if let Some(key) = self.keys.get_mut(name) {
-                key.known = Known::Asked { changed: false };
-            }
+            self.set(name, Known::Asked { changed: false });
         }
         names
     }
 
     /// The answer for a key. Returns the watches that end with it.
     pub(super) fn read(&mut self, name: &str, is_free: bool) -> Vec<W> {
-        let Some((name, key)) = self.keys.get_key_value(name) else { return Vec::new() };
-        let (name, Known::Asked { changed }) = (name.clone(), key.known) else { return Vec::new() };
-        let known = if is_free { Known::Free } else { Known::Held };
-        let mut ended = Vec::new();
-        if let Some(key) = self.keys.get_mut(&name) {
-            key.known = known;
-            if is_free {
-                ended.extend(key.watches.iter().copied());
-            }
-        }
-        let is_free = |name: &Arc<str>| self.keys.get(name).is_none_or(|key| key.known == Known::Free);
-        ended.retain(|number| {
-            self.watches.get(number).is_some_and(|watching| watching.names.iter().all(is_free))
-        });
-        let mut ended: Vec<W> = ended.into_iter().filter_map(|number| self.remove(number)).collect();
+        let Some(Known::Asked { changed }) = self.known(name) else { return Vec::new() };
+        self.set(name, if is_free { Known::Free } else { Known::Held });
+        let mut ended = self.end_if(name, |watching| watching.counts.not_free == 0);
         if changed {
-            ended.extend(self.changed(&name));
+            ended.extend(self.changed(name));
         }
         ended
     }
 
     /// Ends the watches of a key whose state cannot be learnt.
     pub(super) fn give_up(&mut self, name: &str) -> Vec<W> {
-        let numbers = self.keys.get(name).map(|key| key.watches.clone()).unwrap_or_default();
-        numbers.into_iter().filter_map(|number| self.remove(number)).collect()
+        self.end_if(name, |_| true)
     }
 
     /// The server reports that a key has been changed, has expired, or has been removed. Returns the watches
     /// that end with that: the eager ones, unless another of their keys is held, or asked for: a key may not be
     /// forgotten before its answer is there. The others wait for what is read now.
     pub(super) fn changed(&mut self, name: &str) -> Vec<W> {
-        let was_held = self.keys.get(name).is_some_and(|key| key.known == Known::Held);
+        let was_held = self.known(name) == Some(Known::Held);
         self.read_again(name);
-        let Some(key) = self.keys.get(name).filter(|_| was_held) else { return Vec::new() };
-        let may_be_free = |name: &Arc<str>| {
-            self.keys.get(name).is_none_or(|key| matches!(key.known, Known::Free | Known::Nothing))
-        };
-        let ends = |number: &u64| {
-            self.watches
-                .get(number)
-                .is_some_and(|watching| watching.eager && watching.names.iter().all(may_be_free))
-        };
-        let ended: Vec<u64> = key.watches.iter().copied().filter(ends).collect();
-        ended.into_iter().filter_map(|number| self.remove(number)).collect()
+        if !was_held {
+            return Vec::new();
+        }
+        self.end_if(name, |watching| watching.eager && watching.counts.held_or_asked == 0)
     }
 
     /// Any key may have been changed.
@@ -152,16 +153,37 @@ impl<W> WatchedKeys<W> {
     }
 
     fn read_again(&mut self, name: &str) {
-        let Some((name, _)) = self.keys.get_key_value(name) else { return };
-        let name = name.clone();
-        let Some(key) = self.keys.get_mut(&name) else { return };
-        match &mut key.known {
-            Known::Asked { changed } => *changed = true,
-            known => {
-                *known = Known::Nothing;
-                self.unread.insert(name);
+        let Some((shared_name, key)) = self.keys.get_key_value(name) else { return };
+        if let Known::Asked { .. } = key.known {
+            self.set(name, Known::Asked { changed: true });
+        } else {
+            self.unread.insert(shared_name.clone());
+            self.set(name, Known::Nothing);
+        }
+    }
+
+    fn known(&self, name: &str) -> Option<Known> {
+        self.keys.get(name).map(|key| key.known)
+    }
+
+    /// Changes what is known about a key. Every change must go through here to keep the [`Counts`] correct.
+    fn set(&mut self, name: &str, known: Known) {
+        let Some(key) = self.keys.get_mut(name).filter(|key| key.known != known) else { return };
+        for number in &key.watches {
+            if let Some(watching) = self.watches.get_mut(number) {
+                watching.counts.remove(key.known);
+                watching.counts.add(known);
             }
         }
+        key.known = known;
+    }
+
+    /// Ends the watches of a key that satisfy `ends`, and returns their wakers.
+    fn end_if(&mut self, name: &str, ends: impl Fn(&Watching<W>) -> bool) -> Vec<W> {
+        let Some(key) = self.keys.get(name) else { return Vec::new() };
+        let ends = |number: &u64| self.watches.get(number).is_some_and(&ends);
+        let ended: Vec<u64> = key.watches.iter().copied().filter(ends).collect();
+        ended.into_iter().filter_map(|number| self.remove(number)).collect()
     }
 
     /// Ends all watches.
@@ -189,7 +211,10 @@ impl<W> Default for WatchedKeys<W> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::VecDeque;
+    use std::{
+        collections::VecDeque,
+        time::{Duration, Instant},
+    };
 
     use proptest::prelude::*;
 
@@ -320,6 +345,43 @@ mod tests {
         keys.add(&"a".into(), false, 4);
         assert_eq!(keys.end_all(), [4]);
         assert!(keys.is_empty() && keys.unread.is_empty());
+    }
+
+    /// Linear work takes a fraction of a second here. Scanning the keys for each event takes minutes.
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "the test measures real time")]
+    fn watch_of_many_keys_takes_linear_time_in_any_order_of_events() {
+        const KEYS: usize = 30_000;
+        let names: Resources = (0..KEYS).map(|number| format!("{number:05}")).collect();
+        let orders: [fn(usize) -> usize; 2] = [|step| step, |step| KEYS - 1 - step];
+        let deadline = Instant::now() + Duration::from_secs(30);
+        for (order, eager) in orders.into_iter().flat_map(|order| [(order, false), (order, true)]) {
+            let mut keys = WatchedKeys::default();
+            keys.add(&names, eager, 1);
+            // Returns the step at which the watch ends, if it does.
+            let mut for_each_key = |event: fn(&mut WatchedKeys<u8>, &str) -> Vec<u8>| {
+                keys.take_unread(KEYS);
+                (0..KEYS).find(|step| {
+                    assert!(Instant::now() < deadline, "the time per event grows with the number of keys");
+                    !event(&mut keys, &names.as_slice()[order(*step)]).is_empty()
+                })
+            };
+            assert_eq!(for_each_key(|keys, name| keys.read(name, false)), None);
+            let mut ended_at = for_each_key(WatchedKeys::changed);
+            if !eager {
+                assert_eq!(ended_at, None);
+                ended_at = for_each_key(|keys, name| keys.read(name, true));
+            }
+            assert_eq!(ended_at, Some(KEYS - 1));
+        }
+    }
+
+    #[test]
+    fn watch_that_repeats_a_name_ends_when_the_key_is_free() {
+        let mut keys = WatchedKeys::default();
+        keys.add(&["a", "a"].into(), false, 1);
+        assert_eq!(unread(&mut keys), ["a"]);
+        assert_eq!(keys.read("a", true), [1]);
     }
 
     /// A server, which reports the next change of each key that was read, and the client's reader, which reads
