@@ -478,7 +478,9 @@ impl BackendError {
     }
 
     /// Says that the node has not executed the request: it never left, or was denied as a whole.
-    pub(crate) fn unsent(mut self) -> Self {
+    #[doc(hidden)] // It is public only for the adapters.
+    #[must_use]
+    pub fn unsent(mut self) -> Self {
         self.cause.is_unsent = true;
         self
     }

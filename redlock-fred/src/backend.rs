@@ -86,6 +86,10 @@ impl FredBackend {
     /// Connect it first, with a reconnect policy, or its node is lost with its connection. Each lock has a
     /// timeout of its own, and is sent once, whatever the client's settings for other commands.
     ///
+    /// fred keeps a request in memory until its server replies. Once 1,024 requests have timed out and are still
+    /// unanswered, the node therefore fails new requests without sending them, until the server catches up or
+    /// the client reconnects.
+    ///
     /// The node does not ask which server is behind the client, since that may change at any time: see
     /// [`LockBackend::server`]. So the lock manager cannot detect two nodes that lead to one server, and with
     /// [`max_ttl`](redlock_core::RedlockBuilder::max_ttl) the node has no vote unless you choose so.
@@ -93,7 +97,7 @@ impl FredBackend {
     pub fn over(client: Client) -> Self {
         let name = url::name(&client.client_config());
         let leads_to = if client.is_clustered() { LeadsTo::Cluster } else { LeadsTo::Unknown };
-        Self { node: Arc::new(Node::over(Given(client), leads_to)), name }
+        Self { node: Arc::new(Node::over(Given::new(client), leads_to)), name }
     }
 
     fn with(mut config: Config) -> Self {

@@ -28,7 +28,10 @@ use tokio::{
     task::{AbortHandle, JoinError},
 };
 
-use crate::error::{classify, classify_setup, error_line, is_broken, not_connected};
+use crate::{
+    backlog::Backlog,
+    error::{classify, classify_setup, error_line, is_broken, not_connected},
+};
 
 /// A connection to a node.
 #[derive(Clone)]
@@ -76,7 +79,16 @@ impl ClientConnection for Connection {
 
 /// A client of the user, who has connected it, or will.
 #[derive(Clone)]
-pub(crate) struct Given(pub(crate) Client);
+pub(crate) struct Given {
+    client: Client,
+    backlog: Backlog,
+}
+
+impl Given {
+    pub(crate) fn new(client: Client) -> Self {
+        Self { client, backlog: Backlog::default() }
+    }
+}
 
 impl ClientConnection for Given {
     type Packed = Packed;
@@ -85,8 +97,16 @@ impl ClientConnection for Given {
         Connection::pack(given)
     }
 
-    fn send(&mut self, packed: Packed, timeout: Duration) -> impl Future<Output = Sent> + Send {
-        Sending::new(Box::pin(command(&self.0, packed, timeout)), timeout)
+    async fn send(&mut self, mut packed: Packed, timeout: Duration) -> Sent {
+        let key = packed.arguments.get_mut(packed.first_key);
+        let awaited = key.map(|key| self.backlog.admit(key, self.client.is_clustered())).transpose()?;
+        let command = command(&self.client, packed, timeout);
+        let command = async move {
+            let reply = command.await;
+            drop(awaited);
+            reply
+        };
+        Sending::new(Box::pin(command), timeout).await
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {

@@ -13,6 +13,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod backend;
+mod backlog;
 mod connection;
 mod error;
 #[cfg(fuzzing)]

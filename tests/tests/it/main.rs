@@ -61,6 +61,7 @@ mod servers {
     mod errors;
     mod faults;
     mod fencing;
+    mod fred_backlog;
     mod fred_cluster;
     mod handover;
     mod inspecting;
