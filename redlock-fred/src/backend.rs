@@ -20,7 +20,14 @@ use crate::{
     watch::tracking,
 };
 
-/// A Redis or Valkey server as a node, over a client of fred.
+/// Connects a lock manager to one Redis or Valkey server through fred.
+///
+/// Each `FredBackend` is one *node* of the lock manager, which means that it has one vote in the quorum. If
+/// you only have a list of URLs, [`open`](crate::open()) and [`builder`](crate::builder()) create the nodes
+/// for you. Create the nodes yourself to use an existing client or your own certificates. A node can also
+/// stand for a whole [Redis Cluster](crate#cluster), or for a master that Sentinel monitors.
+///
+/// # Examples
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -39,11 +46,13 @@ use crate::{
 /// # }
 /// ```
 ///
-/// Poll requests on a tokio runtime with a timer, as fred's commands need it. On another runtime they are
-/// [rejected](redlock_core::BackendErrorKind::Rejected).
+/// # Runtime
 ///
-/// fred looks addresses up on a blocking thread of the runtime. While all of them are at work, a connection
-/// that breaks cannot be made again, and locks are lost.
+/// fred runs only on tokio, so you must poll requests inside a tokio runtime that has I/O and timers enabled.
+/// A request that is polled on another runtime is [rejected](redlock_core::BackendErrorKind::Rejected).
+///
+/// fred resolves addresses on tokio's blocking thread pool. If your program keeps all of those threads busy,
+/// the node cannot replace a broken connection. Locks that cannot be extended in the meantime are lost.
 #[derive(Clone)]
 pub struct FredBackend {
     node: Arc<dyn LockBackend>,
@@ -51,48 +60,113 @@ pub struct FredBackend {
 }
 
 impl FredBackend {
-    /// A node by its URL, in any form that fred accepts: `redis://[user:password@]host[:port][/database]`,
-    /// `redis-cluster://`, `redis-sentinel://`, and with the feature `rustls` `rediss://` and its kin.
+    /// Creates a node for the server at `url`.
     ///
-    /// In the user and the password, characters with a meaning in URLs (`/`, `?`, `#`, `@`, `:`, `%`, a
-    /// blank) are percent-encoded. What fred would ignore, such as a database in the query, is an error: two
-    /// programs that lock in different databases do not exclude each other.
+    /// The URL has the form `redis://[user:password@]host[:port][/database]`. fred's other schemes work too,
+    /// including `redis-cluster://` and `redis-sentinel://`. The schemes for [TLS](crate#tls), such as
+    /// `rediss://`, need the `rustls` feature. Percent-encode spaces and the characters `/ ? # @ : %` in the
+    /// user name and the password.
     ///
-    /// Sends nothing yet: a server that is down is not an error here. The connection has `TCP_NODELAY`,
-    /// keep-alive probes and, on Linux, a user timeout of 2.5 seconds. The first request makes it; when it
-    /// breaks, the next request makes a new one.
+    /// The node connects when it sends its first request, so this function succeeds even if the server is
+    /// down. If the connection breaks, the next request opens a new connection.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use redlock_fred::FredBackend;
+    ///
+    /// // This node logs in as `app` with the password `p@ss`, and uses database 4.
+    /// let server = FredBackend::open("redis://app:p%40ss@a.example:6379/4")?;
+    /// let cluster = FredBackend::open("redis-cluster://a:6379?node=b:6379")?;
+    /// let master = FredBackend::open("redis-sentinel://a:26379?sentinelServiceName=mymaster")?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Socket options
+    ///
+    /// The node sets `TCP_NODELAY` so that requests are sent without delay, and it enables TCP keepalive to
+    /// detect dead connections. On Linux it also sets `TCP_USER_TIMEOUT` to 2.5 s, so that the kernel
+    /// discards requests that it cannot deliver. Otherwise those requests could arrive after a network
+    /// partition heals, and create locks that no client uses.
     ///
     /// # Errors
     ///
-    /// When the URL is invalid, has a part without a meaning here, or selects TLS without the feature
-    /// `rustls`. No error contains any of its text.
+    /// Returns an error if the URL is invalid, if it selects TLS without the `rustls` feature, or if it has a
+    /// part that fred would ignore, such as `?db=4` in a TCP URL. Ignoring that part would be dangerous,
+    /// because two programs that lock in different databases do not exclude each other. The error never
+    /// quotes the URL, so it cannot leak a password.
     pub fn open(url: &str) -> Result<Self, OpenError> {
         Ok(Self::with(url::config(url)?))
     }
 
-    /// A node by a client that you have already. It uses the client's [`Config`]: the servers, the login, the
-    /// certificates. A database that was chosen by a `SELECT` is not among them.
+    /// Creates a node for the server of an existing fred [`Client`].
     ///
-    /// The connections are the node's own, with the socket options of [`FredBackend::open`], since a lock must
-    /// not be sent again, or late. So the client need not be initialized, and may end before the node.
+    /// The node copies the client's [`Config`], which contains the addresses, the credentials and the
+    /// certificates. It then opens its own connections, with the socket options that
+    /// [`open`](FredBackend::open) describes. You therefore do not need to initialize the client, and you can
+    /// close it while the node is in use. [From a client](crate#from-a-client) explains why the node does not
+    /// share the client's connection.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use redlock_fred::{FredBackend, fred::prelude::{Client, Config}};
+    ///
+    /// let client = Client::new(Config::from_url("redis://a.example:6379/4")?, None, None, None);
+    /// let node = FredBackend::from_client(&client);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// Set the database in the `Config`, as the example does. The node does not know about a database that
+    /// the client has chosen with `SELECT`.
     #[must_use]
     pub fn from_client(client: &Client) -> Self {
         Self::with(client.client_config())
     }
 
-    /// A node over this very client, whose connection and settings are yours. [`FredBackend::from_client`] needs
-    /// none.
+    /// Creates a node that sends its requests over the connection of `client`, which you manage.
     ///
-    /// Connect it first, with a reconnect policy, or its node is lost with its connection. Each lock has a
-    /// timeout of its own, and is sent once, whatever the client's settings for other commands.
+    /// Prefer [`from_client`](FredBackend::from_client) where you can. A node that opens its own connections
+    /// needs no configuration, reconnects by itself, and is notified when a lock is released.
     ///
-    /// fred keeps a request in memory until its server replies. Once 1,024 requests have timed out and are still
-    /// unanswered, the node therefore fails new requests without sending them, until the server catches up or
-    /// the client reconnects.
+    /// Connect the client first, and give it a reconnect policy. Without a policy, the node stops working for
+    /// good when the connection breaks. The client's settings for timeouts and retries do not apply to lock
+    /// requests: each request has its own timeout, and is not sent again after the connection is lost.
     ///
-    /// The node does not ask which server is behind the client, since that may change at any time: see
-    /// [`LockBackend::server`]. So the lock manager cannot detect two nodes that lead to one server, and with
-    /// [`max_ttl`](redlock_core::RedlockBuilder::max_ttl) the node has no vote unless you choose so.
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use redlock_fred::FredBackend;
+    /// use redlock_fred::fred::prelude::{Client, ClientLike, Config, ReconnectPolicy};
+    ///
+    /// // Try to reconnect every 100 ms, with no limit on the number of attempts.
+    /// let policy = ReconnectPolicy::new_constant(0, 100);
+    /// let client = Client::new(Config::from_url("redis://a.example:6379")?, None, None, Some(policy));
+    /// client.init().await?;
+    /// let node = FredBackend::over(client.clone());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Limitations
+    ///
+    /// The node is not notified when a lock is released, so a waiting call retries only after its retry
+    /// delay.
+    ///
+    /// The node cannot [identify its server](LockBackend::server), because your client may lead to a
+    /// different server at any time. The lock manager therefore does not detect two nodes that lead to the
+    /// same server. If you enable the restart guard with [`max_ttl`](redlock_core::RedlockBuilder::max_ttl),
+    /// this node has no vote unless you also call
+    /// [`unknown_uptime_votes`](redlock_core::RedlockBuilder::unknown_uptime_votes).
+    ///
+    /// fred keeps a request in memory until the server replies. To limit that memory, the node stops sending
+    /// once 1,024 requests have timed out and are still unanswered. New requests then fail at once, until the
+    /// server catches up or the client reconnects. [From a client](crate#from-a-client) has the details.
     #[must_use]
     pub fn over(client: Client) -> Self {
         let name = url::name(&client.client_config());
@@ -113,7 +187,7 @@ impl FredBackend {
         Self { node: Arc::new(node), name }
     }
 
-    /// As [`FredBackend::from_client`], and never an error.
+    /// Creates a node by calling [`FredBackend::from_client`]. This function never returns an error.
     #[deprecated(note = "use `from_client`, which cannot fail")]
     #[doc(hidden)]
     #[allow(clippy::missing_errors_doc, clippy::needless_pass_by_value, reason = "it was released like this")]
@@ -121,7 +195,18 @@ impl FredBackend {
         Ok(Self::from_client(&client))
     }
 
-    /// What errors call this node. The default is the address, without credentials.
+    /// Sets the name that identifies this node in error messages and logs.
+    ///
+    /// By default, a node is named after its addresses, without the credentials.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let node = redlock_fred::FredBackend::open("redis://10.0.1.7:6379")?.with_name("zone-a");
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();

@@ -240,7 +240,7 @@ impl Future for Sending {
         if self.runtime.is_none() {
             return Poll::Ready(Err(BackendError::new(
                 BackendErrorKind::Rejected,
-                "fred runs on tokio only",
+                "the request was polled outside a tokio runtime, but fred runs only on tokio",
             )));
         }
         // Taken out while it is polled: one that has panicked is never polled again.

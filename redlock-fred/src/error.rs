@@ -17,21 +17,21 @@ pub(crate) fn classify(error: Error) -> BackendError {
     }
     let (kind, message) = match error.kind() {
         ErrorKind::Config | ErrorKind::Url | ErrorKind::InvalidArgument => {
-            (BackendErrorKind::Rejected, "invalid configuration")
+            (BackendErrorKind::Rejected, "the fred client's configuration is invalid")
         }
         // In the handshake: nothing was executed, and nothing will be until one of the certificates changes.
         #[cfg(feature = "rustls")]
         ErrorKind::IO | ErrorKind::Tls if server::refuses_certificate(error.details()) => {
-            (BackendErrorKind::Rejected, "TLS failed")
+            (BackendErrorKind::Rejected, "TLS failed (check the CA, the host name and the client certificate)")
         }
         // rustls has read something else than TLS.
         #[cfg(feature = "rustls")]
         ErrorKind::IO | ErrorKind::Tls if error.details().contains("InvalidContentType") => {
-            (BackendErrorKind::Indeterminate, "no TLS at this port (use `redis://`)")
+            (BackendErrorKind::Indeterminate, "the server does not use TLS on this port (use a `redis://` URL)")
         }
         // The last server redirected the request, so it has not executed it.
         ErrorKind::Routing if error.details() == "Too many redirections." => {
-            (BackendErrorKind::Transient, "the keys are being moved")
+            (BackendErrorKind::Transient, "the keys are being moved to another server of the Cluster (try again later)")
         }
         // Unknown errors count as the worst case: the request may have been executed.
         _ => (BackendErrorKind::Indeterminate, "connection failed"),

@@ -1,13 +1,16 @@
-//! Distributed locks by the Redlock algorithm, with the client library fred.
+//! Distributed locks that use the Redlock algorithm and the fred client.
 //!
-//! | you | read |
+//! | Task | Where to start |
 //! |---|---|
-//! | connect to servers | [`open`], [`builder`], and [`FredBackend`] for all else |
-//! | lock something | [`Redlock::builder`], [`Redlock::lock`], [`Redlock::using`], [`Lock`], [`KeepAlive`] |
-//! | handle errors | [`Error`] |
-//! | refuse late writes | [`RedlockBuilder::fenced`], [`Lock::fence`], [`FencedRegister`] for tests |
-//! | hand a lock to another process | [`Lock::into_parts`], [`Redlock::from_parts`] |
-//! | test code that locks | [`MemoryBackend`] |
+//! | Create a lock manager from server URLs | [`open`], [`builder`], [`RedlockBuilder`] |
+//! | Use an existing client, a private CA, a Cluster or Sentinel | [`FredBackend`], [`Redlock::builder`] |
+//! | Acquire and release a lock | [`Redlock::lock`], [`Redlock::try_lock`], [`LockRequest`], [`Lock`] |
+//! | Hold a lock during long-running work | [`Redlock::using`], [`KeepAlive`], [`Lease`] |
+//! | Use a read-write lock or a semaphore | [`LockRequest::shared`], [`Semaphore`] |
+//! | Handle errors | [`Error`] |
+//! | Reject late writes with fencing tokens | [`RedlockBuilder::fenced`], [`Lock::fence`] |
+//! | Transfer a lock to another process | [`Lock::into_parts`], [`Redlock::from_parts`] |
+//! | Test your code without Redis | [`MemoryBackend`], [`FencedRegister`] |
 //!
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]

@@ -31,7 +31,14 @@ use crate::{
     watch::tracking,
 };
 
-/// A Redis or Valkey server as a node, over any asynchronous connection of redis-rs that can be cloned.
+/// Connects a lock manager to one Redis or Valkey server through redis-rs.
+///
+/// Each `RedisBackend` is one *node* of the lock manager, which means that it has one vote in the quorum. If
+/// you only have a list of URLs, [`open`](crate::open()) and [`builder`](crate::builder()) create the nodes
+/// for you. Create the nodes yourself to use an existing client, your own certificates, a Redis Cluster or
+/// Sentinel. [Servers](crate#servers) compares the constructors.
+///
+/// # Examples
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -50,9 +57,11 @@ use crate::{
 /// # }
 /// ```
 ///
-/// Poll requests on a runtime that is compiled in, as redis-rs' commands need it: on tokio with the feature
-/// `tokio`, anywhere with `smol`. With both, a request that is polled inside of tokio runs there, others on
-/// smol.
+/// # Runtimes
+///
+/// With only the `tokio` feature, you must poll requests inside a tokio runtime, or they are
+/// [rejected](redlock_core::BackendErrorKind::Rejected). With the `smol` feature, you can poll them on any
+/// executor. [Runtimes](crate#runtimes) explains what happens if both features are enabled.
 pub struct RedisBackend<C = LazyConnection> {
     node: Arc<dyn LockBackend>,
     name: Option<String>,
@@ -63,22 +72,52 @@ impl<C> RedisBackend<C>
 where
     C: ConnectionLike + Clone + Send + Sync + 'static,
 {
-    /// A node over an existing connection, whose settings are yours. [`RedisBackend::from_client`] needs none.
+    /// Creates a node that sends its requests over a connection that you manage.
     ///
-    /// * A `MultiplexedConnection` stays broken when it breaks.
-    /// * A `ConnectionManager` needs `set_number_of_retries(0)`, or every request to a node that is down waits
-    ///   for its retries, and `set_response_timeout(None)`, as each request has a timeout of its own.
-    /// * A `ClusterConnection` needs `retries(0)`, or it may send a command twice.
-    /// * The first two need a `set_pipeline_buffer_size` far above the number of requests in flight: beyond it,
-    ///   by default 50, redis-rs does not keep their order.
+    /// Prefer [`from_client`](RedisBackend::from_client) where you can. A node that opens its own connections
+    /// needs no configuration, reconnects by itself, and is notified when a lock is released.
     ///
-    /// The node does not ask which server is behind the connection, since that may change at any time: see
-    /// [`LockBackend::server`]. So the lock manager cannot detect two nodes that lead to one server, and with
-    /// [`max_ttl`](redlock_core::RedlockBuilder::max_ttl) the node has no vote unless you choose so.
+    /// # Examples
     ///
-    /// The connection must keep commands for a key in order, write them to one server, and send none twice.
-    /// If it does send one twice, the node still never takes its own key for another client's, and no key
-    /// lives longer; but an acquire that is resent after its release leaves its key for a whole TTL.
+    /// A `ConnectionManager`, which needs the `connection-manager` feature of redis-rs, should have these
+    /// settings:
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use redlock_redis_rs::RedisBackend;
+    /// use redlock_redis_rs::redis::{Client, aio::{ConnectionManager, ConnectionManagerConfig}};
+    ///
+    /// let config = ConnectionManagerConfig::new()
+    ///     .set_number_of_retries(0) // Fail at once while the server is down.
+    ///     .set_response_timeout(None) // Each lock request has its own timeout.
+    ///     .set_pipeline_buffer_size(65_536); // Keep the requests in order under load.
+    /// let connection = ConnectionManager::new_lazy_with_config(Client::open("redis://a:6379")?, config)?;
+    /// let node = RedisBackend::new(connection).with_name("a:6379");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Requirements
+    ///
+    /// The connection must send all commands for a key to the same server, in order, and at most once. A
+    /// `ClusterConnection` therefore needs `retries(0)`. A `MultiplexedConnection` needs the same buffer size
+    /// as in the example, because by default redis-rs preserves the order of only 50 queued requests.
+    ///
+    /// If the connection does send a command twice, the node still recognizes its own key, and the repeated
+    /// command does not prolong that key's TTL. However, an acquire that is repeated after its release
+    /// creates the key again, which blocks other clients until the TTL expires.
+    ///
+    /// # Limitations
+    ///
+    /// The node never replaces your connection. A `MultiplexedConnection` does not reconnect either, so once
+    /// it breaks, all later requests fail.
+    ///
+    /// The node cannot [identify its server](LockBackend::server), because your connection may lead to a
+    /// different server at any time. The lock manager therefore does not detect two nodes that lead to the
+    /// same server. If you enable the restart guard with [`max_ttl`](redlock_core::RedlockBuilder::max_ttl),
+    /// this node has no vote unless you also call
+    /// [`unknown_uptime_votes`](redlock_core::RedlockBuilder::unknown_uptime_votes). The crate documentation
+    /// lists [all limitations](crate#a-mere-connection).
     pub fn new(connection: C) -> Self {
         // The trait puts each request in a box, and redis-rs' own connection does not.
         let connection = match (&connection as &dyn Any).downcast_ref::<MultiplexedConnection>() {
@@ -94,8 +133,19 @@ where
         Self::with(Node::over(connection, leads_to), None)
     }
 
-    /// What errors call this node. The default is the address for a URL or a client, and nothing for a
-    /// connection.
+    /// Sets the name that identifies this node in error messages and logs.
+    ///
+    /// By default, a node that was created from URLs or from a [`Client`] is named after its addresses,
+    /// without the credentials. Other nodes have no default name.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let node = redlock_redis_rs::RedisBackend::open("redis://10.0.1.7:6379")?.with_name("zone-a");
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn with_name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
@@ -108,27 +158,55 @@ where
 }
 
 impl RedisBackend {
-    /// A node by its URL: `redis://[user:password@]host[:port][/database]`, `redis+unix://`, or `rediss://`
-    /// with the feature `tokio-rustls` or `smol-rustls`. For a [`redis::ConnectionInfo`] see
-    /// [`RedisBackend::from_client`].
+    /// Creates a node for the server at `url`.
     ///
-    /// In the user and the password, characters with a meaning in URLs (`/`, `?`, `#`, `@`, `:`, `%`, a
-    /// blank) are percent-encoded. What redis-rs would ignore, such as a database in the query, is an error:
-    /// two programs that lock in different databases do not exclude each other.
+    /// The URL has the form `redis://[user:password@]host[:port][/database]`. Use `redis+unix://` for a Unix
+    /// socket, and `rediss://` for [TLS](crate#tls), which needs the `tokio-rustls` or `smol-rustls` feature.
+    /// Percent-encode spaces and the characters `/ ? # @ : %` in the user name and the password.
+    /// [URLs](crate#urls) lists all forms. If you have a [`redis::ConnectionInfo`] instead of a URL, create a
+    /// [`Client`] from it and call [`from_client`](RedisBackend::from_client).
     ///
-    /// Sends nothing yet: a server that is down is not an error here. The connection has `TCP_NODELAY`,
-    /// keep-alive probes and, on Linux, a user timeout of 2.5 seconds. The first request makes it; when it
-    /// breaks, the next request makes a new one.
+    /// The node connects when it sends its first request, so this function succeeds even if the server is
+    /// down. If the connection breaks, the next request opens a new connection.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use redlock_redis_rs::RedisBackend;
+    ///
+    /// let node = RedisBackend::open("redis://a.example:6379")?;
+    /// // This node logs in as `app` with the password `p@ss`, and uses database 4.
+    /// let node = RedisBackend::open("redis://app:p%40ss@b.example:6379/4")?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Socket options
+    ///
+    /// The node sets `TCP_NODELAY` so that requests are sent without delay, and it enables TCP keepalive to
+    /// detect dead connections. On Linux it also sets `TCP_USER_TIMEOUT` to 2.5 s, so that the kernel
+    /// discards requests that it cannot deliver. Otherwise those requests could arrive after a network
+    /// partition heals, and create locks that no client uses.
     ///
     /// # Errors
     ///
-    /// When the URL is invalid, or has a part without a meaning here. No error contains any of its text.
+    /// Returns an error if the URL is invalid, if it needs a TLS feature that is not enabled, or if it has a
+    /// part that redis-rs would ignore, such as `?db=4` in a TCP URL. Ignoring that part would be dangerous,
+    /// because two programs that lock in different databases do not exclude each other. The error never
+    /// quotes the URL, so it cannot leak a password.
     pub fn open(url: impl AsRef<str>) -> Result<Self, OpenError> {
         Connector::server(url.as_ref()).map(Self::lazy)
     }
 
-    /// A node by its `rediss://` URL, with a certificate authority in place of the system's, a certificate
-    /// for the client, or both. Otherwise as [`RedisBackend::open`].
+    /// Creates a node for a TLS server that needs a private certificate authority (CA), a client certificate,
+    /// or both.
+    ///
+    /// If you set `root_cert`, the node trusts that CA instead of the system's CAs. In all other respects,
+    /// the node behaves like a node from [`open`](RedisBackend::open). See [TLS](crate#tls) for the Cargo
+    /// features that affect certificates.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -148,21 +226,45 @@ impl RedisBackend {
     ///
     /// # Errors
     ///
-    /// When the URL or a certificate is invalid, or the URL is not `rediss://`.
+    /// Returns an error if the URL or a certificate is invalid, or if the URL does not use a TLS scheme such
+    /// as `rediss://`.
     #[cfg(any(feature = "smol-rustls", feature = "tokio-rustls"))]
     pub fn open_tls(url: impl AsRef<str>, certificates: TlsCertificates) -> Result<Self, OpenError> {
         Connector::tls_server(url.as_ref(), certificates).map(Self::lazy)
     }
 
-    /// A node by a client that you have already. It makes connections of its own, as [`RedisBackend::open`] does,
-    /// and sends nothing yet. Keep-alive probes and a user timeout that the client has set stay as they are.
+    /// Creates a node for the server of an existing redis-rs [`Client`].
+    ///
+    /// The node uses the client's address, credentials and certificates to open its own connections. It
+    /// connects when it sends its first request, and it reconnects when necessary.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use redlock_redis_rs::{RedisBackend, redis::Client};
+    ///
+    /// let client = Client::open("redis://a.example:6379")?;
+    /// let node = RedisBackend::from_client(client.clone());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Socket options
+    ///
+    /// The node sets the socket options that [`open`](RedisBackend::open) describes. If the client already
+    /// has a keepalive setting or a user timeout, the node keeps that setting.
     #[must_use]
     pub fn from_client(client: Client) -> Self {
         Self::lazy(Connector::Server(client))
     }
 
-    /// A node by a function that returns a client for each connection, so that it may have another password,
-    /// token or certificate than the one before. It must always lead to the same server.
+    /// Creates a node that calls a closure to get a new client each time it connects.
+    ///
+    /// Use this constructor if you rotate passwords, access tokens or certificates. The closure can return a
+    /// client with the current credentials, but that client must always lead to the same server.
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -179,54 +281,120 @@ impl RedisBackend {
     /// # }
     /// ```
     ///
-    /// An error of the function is one of the request. It is called on the runtime, so it should be quick.
+    /// The closure runs on the async runtime, so it should return quickly. If it returns an error, the
+    /// request that needed the connection fails with that error.
     #[must_use]
     pub fn from_clients(client: impl Fn() -> RedisResult<Client> + Send + Sync + 'static) -> Self {
         Self::lazy(Connector::EachTime(Box::new(client)))
     }
 
-    /// A node that is a whole Redis Cluster, by the URLs of some of its servers.
+    /// Creates a node for a whole Redis Cluster from the URLs of some of its servers.
     ///
-    /// Sends nothing yet. Its connections have the socket options of [`RedisBackend::open`], and send each
-    /// command once. A server of the Cluster has 2 seconds for an answer, even if a request has a longer
-    /// timeout.
+    /// The Cluster counts as one node, because it stores each key on only one master. The node connects when
+    /// it sends its first request. Pass several URLs, because the node can only reconnect through the servers
+    /// that you list.
     ///
-    /// A request's resources must be in one slot, as those with the same hash tag are (`{account:1}:balance`,
-    /// `{account:1}:history`); otherwise the node rejects it with CROSSSLOT.
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use redlock_redis_rs::RedisBackend;
+    ///
+    /// let node = RedisBackend::open_cluster(["redis://a:6379", "redis://b:6379", "redis://c:6379"])?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Limitations
+    ///
+    /// If one lock covers several names, all of them must be in the same hash slot, or the Cluster rejects
+    /// the request with `CROSSSLOT`. Give the names a common hash tag, as in `{account:1}:balance` and
+    /// `{account:1}:history`.
+    ///
+    /// The node sends each command only once, and it uses the socket options that
+    /// [`open`](RedisBackend::open) describes. Each server has 2 s to reply, even if the request has a longer
+    /// timeout. [Cluster](crate#cluster) explains what happens during a failover or a slot migration.
     ///
     /// # Errors
     ///
-    /// When there is no URL, when one is invalid as in [`RedisBackend::open`], or when they differ in their
-    /// credentials, database or TLS.
+    /// Returns an error if `urls` is empty, if a URL is [invalid](RedisBackend::open), or if the URLs differ
+    /// in their credentials, their database or their use of TLS.
     #[cfg(feature = "cluster")]
     pub fn open_cluster(urls: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Self, OpenError> {
         let (connector, name) = Connector::cluster(urls)?;
         Ok(Self::lazy(connector).with_name(name))
     }
 
-    /// A node that is a whole Redis Cluster, by a client with its own settings. Sends nothing yet.
+    /// Creates a node for a whole Redis Cluster from a client that you have configured.
     ///
-    /// The client needs `retries(0)`, since a command must not be sent twice, and a `response_timeout`; for
-    /// the socket options that a lock needs see [`RedisBackend::open`].
+    /// Use this constructor if you need settings that a URL cannot express, such as certificates. Otherwise
+    /// prefer [`open_cluster`](RedisBackend::open_cluster). The node connects when it sends its first
+    /// request.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    /// use redlock_redis_rs::{RedisBackend, redis::cluster::ClusterClientBuilder};
+    ///
+    /// let client = ClusterClientBuilder::new(["redis://a:6379", "redis://b:6379"])
+    ///     .retries(0)
+    ///     .response_timeout(Duration::from_secs(2))
+    ///     .build()?;
+    /// let node = RedisBackend::from_cluster_client(client);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Requirements
+    ///
+    /// Set `retries(0)`, because a lock command must not be sent twice. Set a `response_timeout`, so that the
+    /// node notices a hung master. [Cluster](crate#cluster) explains both settings. The node does not change
+    /// the client's socket options, so also set the options that [`open`](RedisBackend::open) describes.
     #[cfg(feature = "cluster")]
     #[must_use]
     pub fn from_cluster_client(client: ClusterClient) -> Self {
         Self::lazy(Connector::cluster_client(client))
     }
 
-    /// A node that is the server which Sentinels, by their URLs, name as `master`; `login` has the master's
-    /// credentials and database.
+    /// Creates a node for a master that Redis Sentinel monitors.
     ///
-    /// Sends nothing yet. The node asks the Sentinels for the address before it makes a connection: at the
-    /// first request, when the connection breaks or is silent, and when the server turns out not to be a
-    /// master. The socket options are those of [`RedisBackend::open`], even if `login` has others.
+    /// `urls` lists the Sentinels, and `master` is the name that they use for the master. `login` holds the
+    /// master's credentials and database.
     ///
-    /// A replica that is promoted may lack the latest keys. It counts as a server that has lost them.
+    /// The node asks the Sentinels for the master's address when it sends its first request. It asks again
+    /// when the connection breaks or becomes unresponsive, or when the server is no longer a master.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use redlock_redis_rs::RedisBackend;
+    /// use redlock_redis_rs::redis::{RedisConnectionInfo, sentinel::SentinelNodeConnectionInfo};
+    ///
+    /// let credentials = RedisConnectionInfo::default().set_password("secret");
+    /// let login = SentinelNodeConnectionInfo::default().set_redis_connection_info(credentials);
+    /// let sentinels = ["redis://a:26379", "redis://b:26379", "redis://c:26379"];
+    /// let node = RedisBackend::open_sentinel(sentinels, "mymaster", login)?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Failover
+    ///
+    /// Replication is asynchronous, so a promoted replica may lack the newest locks. A failover is therefore
+    /// as dangerous as a server that loses its data. See [Sentinel](crate#sentinel) for details.
+    ///
+    /// # Socket options
+    ///
+    /// The node sets the socket options that [`open`](RedisBackend::open) describes. If `login` already has a
+    /// keepalive setting or a user timeout, the node keeps that setting for its connections to the master.
     ///
     /// # Errors
     ///
-    /// When there is no URL, or when one is invalid as in [`RedisBackend::open`], or has a database: the
-    /// master's is in `login`.
+    /// Returns an error if `urls` is empty, if a URL is [invalid](RedisBackend::open), or if a URL selects a
+    /// database. Sentinels have no databases, so set the master's database in `login` instead.
     #[cfg(feature = "sentinel")]
     pub fn open_sentinel(
         urls: impl IntoIterator<Item = impl AsRef<str>>,
@@ -237,11 +405,17 @@ impl RedisBackend {
         Ok(Self::lazy(connector).with_name(name))
     }
 
-    /// A node that is the server which Sentinels name, by a client for its master with its own settings (say,
-    /// certificates). Sends nothing yet. For the socket options that a lock needs see [`RedisBackend::open`].
+    /// Creates a node for a master that Redis Sentinel monitors, from a client that you have configured.
     ///
-    /// The client keeps connections to Sentinels, which live on the runtime that made them: with tokio,
-    /// prefer a multi-thread one.
+    /// Use this constructor if you need settings that [`open_sentinel`](RedisBackend::open_sentinel) does not
+    /// offer, such as certificates. Build the client with `SentinelServerType::Master`. The node connects
+    /// when it sends its first request.
+    ///
+    /// The node sets the socket options that [`open`](RedisBackend::open) describes on its connections to the
+    /// master. It does not change the client's connections to the Sentinels, so configure those yourself.
+    ///
+    /// The client keeps its connections to the Sentinels open, and they only make progress while the runtime
+    /// that opened them is running. With tokio, prefer a multi-thread runtime.
     #[cfg(feature = "sentinel")]
     #[must_use]
     pub fn from_sentinel_client(client: SentinelClient) -> Self {

@@ -141,8 +141,10 @@ impl fmt::Debug for LazyConnection {
     }
 }
 
-/// The connection of a [`RedisBackend`](crate::RedisBackend) that connects by itself. It is a name only:
-/// nobody has one.
+/// Marks a [`RedisBackend`](crate::RedisBackend) that opens its own connections.
+///
+/// This type is the default type parameter of `RedisBackend`, so you rarely need to name it. It has no values
+/// and cannot be constructed.
 #[derive(Clone)]
 pub struct LazyConnection {
     never: Infallible,

@@ -210,7 +210,7 @@ impl Connector {
             Self::EachTime(client) => login::connect_to_watch(&client()?, &config).await,
             #[cfg(feature = "cluster")]
             Self::Cluster(_) => {
-                Err((redis::ErrorKind::InvalidClientConfig, "A Cluster is not watched").into())
+                Err((redis::ErrorKind::InvalidClientConfig, "a Cluster does not support release notifications").into())
             }
             #[cfg(feature = "sentinel")]
             Self::Sentinel(clients) => {

@@ -16,17 +16,17 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
             return server::classify_setup(error.detail().unwrap_or_default()).into();
         }
         ErrorKind::MasterNameNotFoundBySentinel | ErrorKind::NoValidReplicasFoundBySentinel => {
-            (BackendErrorKind::Transient, "no server for this node")
+            (BackendErrorKind::Transient, "no Sentinel reported a usable master (check the Sentinels and the master's name)")
         }
         ErrorKind::AuthenticationFailed | ErrorKind::RESP3NotSupported => {
-            (BackendErrorKind::Rejected, "cannot log in")
+            (BackendErrorKind::Rejected, "cannot log in (check the user name, the password and the protocol version)")
         }
         ErrorKind::InvalidClientConfig | ErrorKind::EmptySentinelList => {
-            (BackendErrorKind::Rejected, "cannot connect with this configuration")
+            (BackendErrorKind::Rejected, "cannot connect because the client configuration is invalid")
         }
-        _ if is_refused_by_cluster(&error) => (BackendErrorKind::Rejected, "cannot log in"),
+        _ if is_refused_by_cluster(&error) => (BackendErrorKind::Rejected, "cannot log in (check the user name, the password and the protocol version)"),
         _ if server::refuses_certificate(&error.to_string()) => {
-            (BackendErrorKind::Rejected, "certificate refused")
+            (BackendErrorKind::Rejected, "certificate refused (check the CA, the host name and the client certificate)")
         }
         _ if cannot_load_system_certificates(&error) => (
             BackendErrorKind::Rejected,
@@ -34,9 +34,9 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         ),
         // rustls has read something else than TLS.
         _ if error.to_string().contains("InvalidContentType") => {
-            (BackendErrorKind::Indeterminate, "no TLS at this port (use `redis://`)")
+            (BackendErrorKind::Indeterminate, "the server does not use TLS on this port (use a `redis://` URL)")
         }
-        ErrorKind::UnexpectedReturnType => (BackendErrorKind::Indeterminate, "an answer of another type"),
+        ErrorKind::UnexpectedReturnType => (BackendErrorKind::Indeterminate, "the server sent a reply of an unexpected type"),
         // Unknown errors count as the worst case: the request may have been executed.
         _ => (BackendErrorKind::Indeterminate, "connection failed"),
     };

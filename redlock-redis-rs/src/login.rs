@@ -34,7 +34,7 @@ pub(crate) async fn connect(
 fn has_password(settings: &RedisConnectionInfo) -> RedisResult<()> {
     match settings.username() {
         Some(user) if user != "default" && settings.password().is_none() => {
-            Err((ErrorKind::InvalidClientConfig, "a user without a password").into())
+            Err((ErrorKind::InvalidClientConfig, "cannot log in as a named user without a password").into())
         }
         _ => Ok(()),
     }

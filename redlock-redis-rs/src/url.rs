@@ -32,7 +32,7 @@ fn parse(url: &str, schemes: &[Scheme]) -> Result<ConnectionInfo, OpenError> {
         let known = words.strip_suffix(error.detail().unwrap_or_default()).unwrap_or_default();
         if known.contains("TLS") {
             return OpenError::Client(
-                "TLS needs the feature `tokio-rustls` or `smol-rustls` of redlock-redis-rs".to_owned(),
+                "the URL requires TLS; enable the `tokio-rustls` or `smol-rustls` feature of redlock-redis-rs".to_owned(),
             );
         }
         OpenError::Client(format!("redis-rs does not accept the URL: {}", known.trim_end_matches(": ")))
@@ -86,5 +86,6 @@ const SENTINEL: [Scheme; 4] = [
 ];
 const PROTOCOL: &[&str] = &["protocol"];
 const OF_SOCKET: &[&str] = &["db", "user", "pass", "protocol"];
-/// Turns off the check of the host name.
+/// With the `tls-rustls-insecure` feature of redis-rs, `#insecure` accepts any certificate. Without that
+/// feature, rustls connections to such a URL fail.
 const INSECURE: &[&str] = &["insecure"];
