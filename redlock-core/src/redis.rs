@@ -1,24 +1,32 @@
-//! The protocol of Redis and Valkey, for authors of a backend over a client of their own.
+//! Building blocks for a backend that uses another Redis or Valkey client library.
 //!
-//! [`Node`] is all of a [`LockBackend`](crate::LockBackend) over a client library that connects and sends:
-//! implement [`ClientConnection`]. It is made of these parts, which also serve alone:
+//! You do not need this module if you use the redis-rs or fred adapter.
 //!
-//! * [`Dialect`] runs an acquire or a release by a script, or by native commands for a user who may not run
-//!   any. Any other request is a [`Command`] that the backend sends once. It turns each reply into a
-//!   [`Reply`], which has the [vote](Reply::vote), or for a fenced request the [counter](Reply::fenced); for
-//!   an inspection see [`key_state`].
-//! * [`SideKey`] is where the counters for fencing tokens are, and the notes of holders. These requests are
-//!   scripts, too, as both keys are read or changed at one instant. A user of the server needs the
-//!   permission for both keys, and for fencing tokens that for `TIME`.
-//! * [`classify`] accepts an error line of a server, without the leading `-`, and returns its meaning for the
-//!   vote and for the connection. [`classify_setup`] does so for the replies to a connection's set-up
-//!   (`AUTH`, `HELLO`, `SELECT`).
-//! * [`ServerProbe`] asks over each connection about the server that it leads to, so that one server
-//!   behind two nodes has one vote, and one that has just restarted none.
-//! * [`Watcher`] waits for keys to be free, over a connection of its own that the backend makes.
+//! To support a new client library, implement [`ClientConnection`], which sends one command and returns its
+//! reply. Then create a [`Node`] for each server. `Node` implements all of
+//! [`LockBackend`](crate::LockBackend), including reconnection, fencing tokens and shared locks.
 //!
-//! The conformance suite (the module `conformance`, behind the feature of this name) checks the resulting
-//! backend.
+//! Test the result with the conformance suite. It is in the `conformance` module, which requires the Cargo
+//! feature of the same name.
+//!
+//! # Implementing `LockBackend` yourself
+//!
+//! If `Node` does not fit your client library, you can use its parts separately:
+//!
+//! * [`Command`] turns a request into a single Redis command, which your backend sends once.
+//! * [`Reply`] interprets the server's reply as a [vote](Reply::vote) or as a [fencing
+//!   counter](Reply::fenced). [`key_state`] interprets the reply to an inspection.
+//! * [`Dialect`] chooses the commands that acquire and release a lock. It uses Lua scripts, and falls back to
+//!   native commands if the Redis user may not run scripts.
+//! * [`SideKey`] names the extra keys that store a lock's fencing counter, note and readers. Requests that
+//!   need an extra key always use a script, because they must access both keys atomically. The Redis user
+//!   needs access to both keys, and fencing tokens also require the `TIME` command.
+//! * [`classify`] takes an error reply and tells you whether a retry can help and whether to reconnect. Use
+//!   [`classify_setup`] for errors from `AUTH`, `HELLO` and `SELECT`.
+//! * [`ServerProbe`] finds out which server a connection leads to and how long that server has been running.
+//!   The lock manager uses this to count a server only once if two nodes lead to it, and to enforce the
+//!   restart guard.
+//! * [`Watcher`] uses a dedicated connection to notify waiting calls when a lock is released.
 
 mod call;
 mod command;

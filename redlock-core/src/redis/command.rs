@@ -19,9 +19,13 @@ use crate::{
     token::{SHARED, Token},
 };
 
-/// A request as one command: its [name](Self::name), and its [arguments](Self::arguments).
+/// The Redis command that carries out one lock request.
 ///
-/// Those of the public constructors are an `EVAL`, which every server has.
+/// Each request is a single command, so it is atomic and takes one round trip. To send a command, write its
+/// [name](Self::name) followed by its [arguments](Self::arguments). All public constructors return an `EVAL`
+/// command, which every version of Redis and Valkey supports.
+///
+/// # Examples
 ///
 /// ```
 /// use std::time::Duration;
@@ -47,15 +51,16 @@ pub struct Command<'a> {
     shape: Shape,
 }
 
-/// An argument of a command.
+/// One argument of a [`Command`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "whoever sends it has to know each kind")]
 pub enum Argument<'a> {
-    /// A script, a key, a token, or a word of the command.
+    /// A string, such as a script, a key, a token or a keyword of the command.
     Text(&'a str),
-    /// The key of a counter or a note. It is text, made out of its [parts](SideKey::parts).
+    /// An extra key that belongs to a lock, such as its fencing counter. Send it as one string, which you get
+    /// from `to_string` or by concatenating its [parts](SideKey::parts).
     Side(SideKey<'a>),
-    /// A number: of keys, of a fencing token, or a TTL in ms.
+    /// An integer, such as the number of keys, a fencing token or a TTL in milliseconds.
     Number(u64),
 }
 
@@ -78,7 +83,10 @@ impl Removal {
 }
 
 impl<'a> Command<'a> {
-    /// Replies 1 when every key holds the token, 0 when one holds another.
+    /// Returns the command that acquires a lock.
+    ///
+    /// The server replies 1 if the token now holds every key. It replies 0 if it refuses the request, for
+    /// example because another token holds a key. Interpret the reply with [`Reply::vote`].
     #[must_use]
     pub fn acquire(request: &Acquire<'a>) -> Self {
         let script = of(request.resources, &scripts::ACQUIRE_ONE, &scripts::ACQUIRE);
@@ -102,7 +110,10 @@ impl<'a> Command<'a> {
         self
     }
 
-    /// Replies 1 when every key held the token and now lives at least for the TTL, else 0.
+    /// Returns the command that extends a lock.
+    ///
+    /// The server replies 1 if the token held every key, and 0 otherwise. After a reply of 1, no key expires
+    /// before the requested TTL has passed. Interpret the reply with [`Reply::vote`].
     #[must_use]
     pub fn extend(request: &Extend<'a>) -> Self {
         let script = of(request.resources, &scripts::EXTEND_ONE, &scripts::EXTEND);
@@ -123,7 +134,10 @@ impl<'a> Command<'a> {
         exclusive.or_of_reader(request.shared, &scripts::SHORTEN_READER, READERS)
     }
 
-    /// Replies 1 when every key held the token and is removed, else 0.
+    /// Returns the command that releases a lock.
+    ///
+    /// The server replies 1 if the token held every key and has now released them all. Otherwise it replies
+    /// 0.
     #[must_use]
     pub fn release(request: &Release<'a>) -> Self {
         let script = of(request.resources, &scripts::RELEASE_ONE, &scripts::RELEASE);
@@ -131,8 +145,10 @@ impl<'a> Command<'a> {
         plain.or_of_reader(request.shared, &scripts::READ_NO_MORE, READERS)
     }
 
-    /// Replies 1 when every key now holds the new token, at least for the TTL, and 0 when one held neither of
-    /// the two.
+    /// Returns the command that transfers a lock from an old token to a new token.
+    ///
+    /// The server replies 1 if the new token now holds every key for at least the requested TTL. It replies 0
+    /// if any key held neither token. Interpret the reply with [`Reply::vote`].
     #[must_use]
     pub fn replace(request: &Replace<'a>) -> Self {
         let arguments = [Some(text(request.new)), Some(ms(request.ttl)), Some(text(request.old))];
@@ -140,8 +156,10 @@ impl<'a> Command<'a> {
         plain.or_of_reader(request.shared, &scripts::READ_ON, READERS)
     }
 
-    /// Replies with the highest counter when every key holds the token, and 0 when one holds another: see
-    /// [`Reply::fenced`].
+    /// Returns the command that acquires a lock and advances its fencing counters.
+    ///
+    /// If the token now holds every key, the server replies with the highest of the keys' counters. It
+    /// replies 0 if another token holds a key. Interpret the reply with [`Reply::fenced`].
     #[must_use]
     pub fn acquire_fenced(request: &AcquireFenced<'a>) -> Self {
         let script = of(request.resources, &scripts::ACQUIRE_FENCED_ONE, &scripts::ACQUIRE_FENCED);
@@ -150,7 +168,10 @@ impl<'a> Command<'a> {
         Self::with_counters(script, request.resources, arguments, request.counter_ttl)
     }
 
-    /// Replies with the highest counter when every key holds the token, else 0: see [`Reply::fenced`].
+    /// Returns the command that raises a lock's fencing counters to at least the requested fencing token.
+    ///
+    /// If the lock's token holds every key, the server replies with the highest of the keys' counters.
+    /// Otherwise it replies 0. Interpret the reply with [`Reply::fenced`].
     #[must_use]
     pub fn raise(request: &Raise<'a>) -> Self {
         let script = of(request.resources, &scripts::RAISE_ONE, &scripts::RAISE);
@@ -159,7 +180,10 @@ impl<'a> Command<'a> {
         Self::with_counters(script, request.resources, arguments, request.counter_ttl)
     }
 
-    /// Replies 1. New readers of every key that has readers wait.
+    /// Returns the command that makes new readers wait, so that they cannot starve a waiting writer.
+    ///
+    /// The command holds back readers only for keys that currently have readers. A TTL of zero ends the
+    /// owner's hold. The server replies 1.
     #[must_use]
     pub fn hold_back(request: &HoldBack<'a>) -> Self {
         let owner = request.owner.map_or(word(""), text);
@@ -168,7 +192,10 @@ impl<'a> Command<'a> {
         Self { beside: &[SideKind::Waits], ..eval }
     }
 
-    /// Replies 1. Every key that holds the token has the note, or the token's notes are removed.
+    /// Returns the command that writes or removes a holder's note.
+    ///
+    /// The server stores the note for every key that the token holds. If the request has no note, the server
+    /// removes the token's notes instead. It replies 1 in both cases.
     #[must_use]
     pub fn annotate(request: &Annotate<'a>) -> Self {
         let Annotate { token, shared, .. } = request;
@@ -178,9 +205,16 @@ impl<'a> Command<'a> {
         Self { beside: &[SideKind::Note], ..eval }
     }
 
-    /// Replies with an array, which has for each key an array of the beginning of its value (or nil), its
-    /// TTL in ms and, for a request [with notes](Inspect::with_notes), what is stored at the note's key (or
-    /// nil): see [`key_state`](super::key_state).
+    /// Returns the command that reads the state of keys without changing them.
+    ///
+    /// The server replies with an array that has one entry for each key. Each entry is itself an array:
+    ///
+    /// * The first element is the start of the key's value, or nil if the key does not exist.
+    /// * The second element is the key's remaining TTL in milliseconds.
+    /// * The third element is the value of the note's key, or nil. It is present only if the request [asks
+    ///   for notes](Inspect::with_notes).
+    ///
+    /// Pass these elements to [`key_state`](super::key_state).
     #[must_use]
     pub fn inspect(request: &Inspect<'a>) -> Self {
         let length = Argument::Number(Token::PREFIX_LEN as u64);
@@ -194,10 +228,14 @@ impl<'a> Command<'a> {
         Self { shape: Shape::Any, beside, ..eval }
     }
 
-    /// Replies with what the server reveals about itself, or with nil or the reason where that is not
-    /// allowed: see [`ServerProbe::question`](super::ServerProbe::question). It has the keys of the lock
-    /// request beside it, so a user who may lock may also run this; it reveals something to those who may
-    /// call `INFO`.
+    /// Returns the command that asks a server for its identity, role, uptime and settings.
+    ///
+    /// Pass the keys of the lock request that the command accompanies, so that any Redis user that may
+    /// acquire the lock may also run this command. The server reports its details only if the user may call
+    /// `INFO`. Otherwise it replies with nil or with the reason for the refusal.
+    ///
+    /// [`ServerProbe::question`](super::ServerProbe::question) sends this command and parses the reply for
+    /// you.
     #[must_use]
     pub fn server_info(keys: &'a Resources) -> Self {
         // No key of the script, as the user may have no permission for it.
@@ -289,28 +327,30 @@ impl<'a> Command<'a> {
         self.name = "EVALSHA";
     }
 
-    /// The name.
+    /// Returns the name of the Redis command, such as `EVAL`.
     #[must_use]
     pub fn name(&self) -> &'static str {
         self.name
     }
 
-    /// The script of an `EVAL`, which is its first argument. A client that takes static text need not copy
-    /// it.
+    /// Returns the Lua script of an `EVAL` command, or `None` for any other command.
+    ///
+    /// The script is also the command's first argument. This method returns it as a `'static` string, so that
+    /// a client library can avoid copying it.
     #[must_use]
     pub fn script(&self) -> Option<&'static str> {
         self.script.filter(|_| self.name == "EVAL").map(|script| script.text)
     }
 
-    /// What follows the name, in its order.
+    /// Returns the arguments that follow the command's name, in order.
     pub fn arguments(&self) -> impl Iterator<Item = Argument<'a>> + use<'a> {
         let mut all = SmallVec::<[_; 8]>::new();
         self.for_each_argument(|argument| all.push(argument));
         all.into_iter()
     }
 
-    /// Passes the [arguments](Self::arguments) on one by one, which takes less time than to iterate over
-    /// them.
+    /// Calls `take` with each argument, in order. This is faster than iterating over
+    /// [`arguments`](Self::arguments).
     #[inline]
     pub fn for_each_argument(&self, mut take: impl FnMut(Argument<'a>)) {
         if let Some(script) = self.script {
@@ -324,7 +364,7 @@ impl<'a> Command<'a> {
         self.rest.iter().flatten().copied().for_each(take);
     }
 
-    /// How many [arguments](Self::arguments) there are.
+    /// Returns the number of [arguments](Self::arguments). The command's name is not counted.
     #[must_use]
     pub fn len(&self) -> usize {
         self.first_key() + self.number_of_keys() + self.rest.iter().flatten().count()
@@ -334,13 +374,14 @@ impl<'a> Command<'a> {
         self.keys.iter().len() * (1 + self.beside.len())
     }
 
-    /// Whether there are none.
+    /// Returns `true` if the command has no arguments.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The position of the first key among the [arguments](Self::arguments).
+    /// Returns the index of the first key in the [arguments](Self::arguments). A Cluster client can use that
+    /// key to route the command.
     #[must_use]
     pub fn first_key(&self) -> usize {
         if self.script.is_some() { 2 } else { 0 }
@@ -350,16 +391,17 @@ impl<'a> Command<'a> {
         self.shape
     }
 
-    /// Whether this is a reply to the command. Any other reply is
-    /// [`Indeterminate`](crate::BackendErrorKind::Indeterminate), and the next replies over the connection
-    /// may belong to other requests, so it should be replaced.
+    /// Returns `true` if `reply` is a possible reply to this command.
+    ///
+    /// If it is not, fail the request with [`Reply::unexpected`] and replace the connection. Later replies on
+    /// that connection may belong to other requests.
     #[must_use]
     pub fn accepts(&self, reply: &Reply) -> bool {
         self.shape.has(reply)
     }
 }
 
-/// Without the arguments, as tokens are among them.
+/// Omits the arguments, because they include the lock's token.
 impl fmt::Debug for Command<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut printed = f.debug_struct("Command");
@@ -368,7 +410,7 @@ impl fmt::Debug for Command<'_> {
     }
 }
 
-/// Without the text, which may be a token.
+/// Omits the content of `Text`, because it may be a lock's token.
 impl fmt::Debug for Argument<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

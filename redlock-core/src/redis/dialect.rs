@@ -13,14 +13,20 @@ use crate::{
     runtime::rarely,
 };
 
-/// Acquires and releases by scripts. A user who may not run any can lock one resource where the server has
-/// native commands for both: `SET` with `NX`, `GET` and `PX` (Redis from 7.0, Valkey), and `DELIFEQ` (Valkey
-/// from 9.0) or `DELEX` (Redis from 8.4, Valkey from 9.2).
+/// Chooses between Lua scripts and native commands for acquiring and releasing locks on one server.
 ///
-/// A backend keeps one for each node. The first acquire of such a user fails as
-/// [`Transient`](crate::BackendErrorKind::Transient), and the next one is native: an acquire is never sent in
-/// another form by itself, as its release may be behind it already. A release is, since nobody uses its token
-/// again.
+/// A backend keeps one `Dialect` for each node. It uses scripts by default. If the Redis user may not run
+/// scripts, it falls back to native commands. The fallback supports only exclusive locks on a single
+/// resource, and the server must support both of these:
+///
+/// * `SET` with `NX`, `GET` and `PX`, which requires Redis 7.0 or any version of Valkey.
+/// * `DELIFEQ` (Valkey 9.0 or newer) or `DELEX` (Redis 8.4 or newer, Valkey 9.2 or newer).
+///
+/// When the server first denies the script, that acquire request fails with a
+/// [`Transient`](crate::BackendErrorKind::Transient) error. The next request uses native commands. The failed
+/// request is not resent, because its release may already be queued, and the resent request would then leave
+/// a key behind. A denied release is resent immediately with another command. That is safe because its token
+/// is never used again.
 #[derive(Debug, Default)]
 pub struct Dialect {
     only_scripts: bool,
@@ -29,28 +35,36 @@ pub struct Dialect {
 }
 
 impl Dialect {
-    /// A node about which nothing is known.
+    /// Creates a dialect that starts with scripts and falls back to native commands if the server denies
+    /// them.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A node that gets scripts only: a Cluster, for example, whose servers may differ.
+    /// Creates a dialect that only uses scripts.
+    ///
+    /// Use it for a Redis Cluster, whose servers may support different native commands.
     #[must_use]
     pub fn scripts() -> Self {
         Self { only_scripts: true, ..Self::default() }
     }
 
-    /// Acquires.
+    /// Sends an acquire request through `send`, and returns the server's vote.
     ///
-    /// `send` sends a command, at most once, when its future is first polled, and returns the reply; if the
-    /// command does not [accept](Command::accepts) it, an error will do. The second argument is not used.
+    /// `send` must send its command at most once, when its future is first polled, and return the reply. It
+    /// may return an error instead of a reply that the command does not [accept](Command::accepts). The
+    /// closure after `request` is never called, so you can pass `|| 0`.
     ///
     /// # Errors
     ///
-    /// Those of `send`; [`Indeterminate`](crate::BackendErrorKind::Indeterminate) for a reply that is none to
-    /// the command; and [`Rejected`](crate::BackendErrorKind::Rejected), with the server's words, when the
-    /// user may use none of the forms.
+    /// * Errors from `send` are returned unchanged, unless they trigger the fallback.
+    /// * The error is [`Transient`](crate::BackendErrorKind::Transient) if the server denied the script, but
+    ///   the next request can use native commands.
+    /// * The error is [`Rejected`](crate::BackendErrorKind::Rejected) if the Redis user may use neither
+    ///   scripts nor native commands. It includes the server's error message.
+    /// * The error is [`Indeterminate`](crate::BackendErrorKind::Indeterminate) if the reply does not match
+    ///   the command.
     pub async fn acquire<'a, F>(
         &self,
         request: Acquire<'a>,
@@ -91,11 +105,17 @@ impl Dialect {
         Err(if removal.is_some() { not_executed(&error) } else { in_every_form(&error) })
     }
 
-    /// Releases. The arguments are those of [`Dialect::acquire`].
+    /// Sends a release request through `send`, and returns whether the server removed the keys.
+    ///
+    /// If the server denies the command, this method tries the other commands that can release the lock. The
+    /// two closures have the same requirements as in [`Dialect::acquire`].
     ///
     /// # Errors
     ///
-    /// Those of [`Dialect::acquire`].
+    /// * Errors from `send` are returned unchanged, unless another command can be tried.
+    /// * The error is [`Rejected`](crate::BackendErrorKind::Rejected) if the server denies every command.
+    /// * The error is [`Indeterminate`](crate::BackendErrorKind::Indeterminate) if the reply does not match
+    ///   the command.
     pub async fn release<'a, F>(
         &self,
         request: Release<'a>,

@@ -5,26 +5,30 @@ use crate::{
     text::in_one_line,
 };
 
-/// The meaning of a server's error line.
+/// An error reply from a server, classified so that a backend knows how to react.
+///
+/// [`classify`] and [`classify_setup`] return this type. Convert it into a [`BackendError`] with `into()`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServerError {
-    /// For the vote, and for the keys that may have been written.
+    /// Whether the request may have changed any keys, and whether a retry can help.
     pub kind: BackendErrorKind,
-    /// For the connection of the reply.
+    /// Whether to keep or replace the connection that delivered the error.
     pub connection: Connection,
-    /// The server's text: one line of at most 256 characters, in which what is not printable is escaped.
+    /// The server's error message, as one line of at most 256 characters. Unprintable characters are escaped.
     pub message: String,
 }
 
-/// What to do with a connection after an error line.
+/// What a backend should do with its connection after an error reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Connection {
-    /// Another connection would get the same reply.
+    /// Keep the connection, because a new connection would get the same error.
     Keep,
-    /// It leads to the wrong server, the server closes it, or the line is unknown: make a new one, at a
-    /// bounded rate.
+    /// Open a new connection. The current connection leads to the wrong server, is being closed by the
+    /// server, or has delivered an unrecognized error.
+    ///
+    /// Use [`Reconnect`](crate::reconnect::Reconnect) to limit how often you reconnect.
     Replace,
 }
 
@@ -34,10 +38,14 @@ impl From<ServerError> for BackendError {
     }
 }
 
-/// The meaning of an error when the node is a single server, as far as the backend knows. A server that
-/// refers to the slots of other servers is a part of a Cluster. The backend does not follow it there, so this
-/// lasts until the user opens the Cluster, as one node: the message names `how_to_open_it`. For
-/// `CROSSSLOT`, the message suggests a hash tag instead, because opening the Cluster would not help.
+/// Turns a Redis Cluster error into a permanent error with advice, for a backend that expects a standalone
+/// server.
+///
+/// A `MOVED` or `ASK` reply shows that the server belongs to a Cluster. A backend for standalone servers does
+/// not follow these redirections, so retrying cannot help. The user must open the whole Cluster as one node
+/// instead. Pass instructions for doing so as `how_to_open_it`, and they are appended to the message.
+///
+/// # Examples
 ///
 /// ```
 /// use redlock_core::{BackendError, BackendErrorKind, redis::{classify, of_single_server}};
@@ -46,6 +54,9 @@ impl From<ServerError> for BackendError {
 /// assert_eq!(moved.kind(), BackendErrorKind::Transient);
 /// assert_eq!(of_single_server(moved, "open_cluster").kind(), BackendErrorKind::Rejected);
 /// ```
+///
+/// A `CROSSSLOT` error also becomes [`Rejected`](BackendErrorKind::Rejected). Its message suggests a hash
+/// tag, because opening the Cluster would not help. All other errors are returned unchanged.
 #[must_use]
 pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendError {
     let code = error.message().split(' ').next().unwrap_or_default();
@@ -55,13 +66,24 @@ pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendErr
     let message = if code == "CROSSSLOT" {
         format!("{} ({HASH_TAG})", error.message())
     } else {
-        format!("{} (a Cluster is one node, with all of its servers: {how_to_open_it})", error.message())
+        format!("{} (this server is part of a Cluster, which must be opened as one node: {how_to_open_it})", error.message())
     };
     BackendError::new(BackendErrorKind::Rejected, message)
 }
 
-/// The meaning of an error line. An error that is known to last is rejected. One that is known to pass, with
-/// nothing written, is transient. After any other the outcome is unknown.
+/// Classifies a server's error reply, so that a backend knows whether to retry and whether to reconnect.
+///
+/// Pass the text of the reply without the leading `-` of the Redis protocol. The result has one of three
+/// kinds:
+///
+/// * [`Rejected`](BackendErrorKind::Rejected) if the error will persist until the configuration or the
+///   request changes. `NOAUTH` and `NOPERM` are examples.
+/// * [`Transient`](BackendErrorKind::Transient) if the error is temporary and the server wrote nothing.
+///   `LOADING` and `OOM` are examples.
+/// * [`Indeterminate`](BackendErrorKind::Indeterminate) if the error is not recognized. The request may have
+///   taken effect.
+///
+/// # Examples
 ///
 /// ```
 /// use redlock_core::{BackendErrorKind, redis::{Connection, classify}};
@@ -98,8 +120,13 @@ pub fn classify(line: &str) -> ServerError {
     ServerError { kind, connection, message: one_line(line) }
 }
 
-/// The meaning of an error line that greets a connection, or replies to its set-up (`AUTH`, `HELLO`,
-/// `SELECT`). It is as [`classify`], but an unknown error is transient, as no request has been sent by then.
+/// Classifies an error reply that arrives while a connection is being set up.
+///
+/// Use this function for replies to `AUTH`, `HELLO` and `SELECT`, and for an error that the server sends as
+/// soon as you connect. It differs from [`classify`] only for unrecognized errors. They are
+/// [`Transient`](BackendErrorKind::Transient) here, because no lock request has been sent yet.
+///
+/// # Examples
 ///
 /// ```
 /// use redlock_core::{BackendErrorKind, redis::classify_setup};
@@ -116,8 +143,19 @@ pub fn classify_setup(line: &str) -> ServerError {
     said
 }
 
-/// Whether this is an error of rustls, printed or by its `Debug`, for a certificate that one side does not
-/// accept: nothing was executed, and nothing will be until one of the certificates changes.
+/// Returns `true` if `text` is a rustls error that says that the client or the server refused a certificate.
+///
+/// `text` can be the error's `Display` or `Debug` output. After such an error, the server has not executed
+/// the request. Retrying cannot help until the certificates are corrected.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_core::redis::refuses_certificate;
+///
+/// assert!(refuses_certificate("invalid peer certificate: UnknownIssuer"));
+/// assert!(!refuses_certificate("received fatal alert: HandshakeFailure"));
+/// ```
 #[must_use]
 pub fn refuses_certificate(text: &str) -> bool {
     let has = |text: &str, words: &[&str]| words.iter().any(|word| text.contains(word));
@@ -132,6 +170,8 @@ pub fn refuses_certificate(text: &str) -> bool {
 /// error.
 ///
 /// The `openssl` command creates such certificates by default. Returns `None` for any other error.
+///
+/// # Examples
 ///
 /// ```
 /// use redlock_core::redis::certificate_remedy;
@@ -156,7 +196,7 @@ fn one_line(line: &str) -> String {
     // Servers repeat a command that they do not know. Of ours, that would be the beginning of a script.
     let line = in_one_line(line.split(", with args beginning with").next().unwrap_or_default());
     if line.is_empty() {
-        "an error without words".to_owned()
+        "the server sent an empty error message".to_owned()
     } else {
         line.chars().take(MAX_MESSAGE).collect()
     }
@@ -172,7 +212,7 @@ fn of_command(line: &str) -> &str {
 
 const MAX_MESSAGE: usize = 256;
 const HASH_TAG: &str =
-    "give the names of one lock the same hash tag, as in {deploy}:shop and {deploy}:database";
+    "give all names in a lock the same hash tag, as in {deploy}:shop and {deploy}:database";
 /// Codes that only servers of a Cluster have.
 const OF_CLUSTERS: [&str; 3] = ["MOVED", "ASK", "CROSSSLOT"];
 /// Codes of servers that are not, or no longer, the right ones. They have written nothing.
@@ -304,7 +344,7 @@ mod tests {
         assert_eq!((crossed.kind(), crossed.message()), (Rejected, &*format!("CROSSSLOT x ({HASH_TAG})")));
         for code in ["MOVED", "ASK"] {
             let error = single(&format!("{code} x"));
-            let message = format!("{code} x (a Cluster is one node, with all of its servers: how)");
+            let message = format!("{code} x (this server is part of a Cluster, which must be opened as one node: how)");
             assert_eq!((error.kind(), error.message()), (Rejected, &*message));
         }
         for line in ["CLUSTERDOWN The cluster is down", "LOADING x", "ERR MOVED x", "MOVEDX y"] {
@@ -320,7 +360,7 @@ mod tests {
     #[test]
     fn a_message_is_one_line_of_a_bounded_length_in_the_servers_words() {
         assert_eq!(classify("OOM not\r\nallowed\t now").message, "OOM not allowed now");
-        assert_eq!(classify("\r\n").message, "an error without words");
+        assert_eq!(classify("\r\n").message, "the server sent an empty error message");
         assert_eq!(classify("ERR \u{202e}x\u{1b}[2J").message, "ERR \\u{202e}x\\u{1b}[2J");
         let unknown = "ERR unknown command 'EVAL', with args beginning with: 'local function' '1' ";
         assert_eq!(classify(unknown).message, "ERR unknown command 'EVAL'");

@@ -11,7 +11,10 @@ use crate::backend::{
     server::{ServerClock, ServerInfo, ServerRole},
 };
 
-/// What a server replies to [`ServerProbe::question`](super::ServerProbe::question).
+/// The details that a server reported about itself, such as its identity, role and uptime.
+///
+/// [`ServerProbe::question`](super::ServerProbe::question) returns this type, and
+/// [`ServerProbe::along_with`](super::ServerProbe::along_with) records it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerAnswer {
     pub(super) info: Arc<ServerInfo>,
@@ -31,7 +34,10 @@ pub struct ServerAnswer {
 }
 
 impl ServerAnswer {
-    /// Reads the reply to a question that was sent after `asked`, and whose reply came before `answered`.
+    /// Parses a server's reply to [`Command::server_info`](super::Command::server_info).
+    ///
+    /// Take `asked` just before you send the command, and `answered` just after the reply arrives. A field
+    /// that is missing from the reply is treated as unknown.
     #[must_use]
     pub fn parse(reply: &[u8], asked: Instant, answered: Instant) -> Self {
         let text = String::from_utf8_lossy(reply);

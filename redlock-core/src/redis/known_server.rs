@@ -132,10 +132,10 @@ impl KnownServer {
         let Some(answer) = &known.answer else {
             known.asked = None;
             known.node.unanswered.store(0, Relaxed);
-            let message = "it is not known yet how long its server has been running";
+            let message = "the server's uptime is not known yet";
             return Err(BackendError::new(BackendErrorKind::Transient, message));
         };
-        let message = "its server does not reveal how long it has been running: allow its user to call INFO";
+        let message = "cannot determine the server's uptime; grant +info to the Redis user";
         answer.uptime(now).ok_or_else(|| BackendError::new(BackendErrorKind::Rejected, message))
     }
 

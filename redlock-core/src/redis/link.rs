@@ -30,51 +30,72 @@ use crate::{
     text::panic_text,
 };
 
-/// A connection of a client library, which sends commands. Clones share it.
+/// A client library's connection, which a [`Node`](super::Node) uses to send commands.
 ///
-/// ```text
-/// Node::server(connect, watcher)  ->  connect()  ->  ClientConnection::send(command)
-/// ```
+/// Implement this trait to use the lock with a new client library. For each request, the node converts a
+/// [`Command`] with [`pack`](Self::pack) and passes the result to [`send`](Self::send). Clones must share the
+/// same underlying connection.
 pub trait ClientConnection: Clone + Send + Sync + 'static {
-    /// A command as the client library takes it.
+    /// The client library's own representation of a command.
     type Packed: Send + 'static;
 
-    /// Prepares a command.
+    /// Converts a command into the form that [`send`](Self::send) takes.
     fn pack(command: &Command<'_>) -> Self::Packed;
 
-    /// Sends a command, once, and returns the reply. The first poll puts it into the one queue of the
-    /// connection, behind those before it. When the future is dropped, the reply is not wanted any more.
+    /// Sends a command and returns the server's reply.
     ///
-    /// A client library that keeps what it cannot send yet has to give it up after the `timeout`; the others
-    /// may ignore that.
+    /// An implementation must follow these rules:
+    ///
+    /// * Send the command at most once. Do not resend it after an error or a reconnection.
+    /// * Preserve the order of commands. When the future is first polled, add the command to a single FIFO
+    ///   queue for the connection.
+    /// * If the client library buffers commands that it cannot send yet, discard the command after `timeout`.
+    ///   Other client libraries may ignore `timeout`.
     ///
     /// # Errors
     ///
-    /// There was no reply. An error after which the connection sends nothing more is marked as
-    /// [`disconnected`](BackendError::disconnected). The error of a server is a [`Value::Error`].
+    /// Return an error only if no reply arrived. An error reply from the server is `Ok` with a
+    /// [`Value::Error`]. If the connection can no longer send commands, mark the error as
+    /// [`disconnected`](BackendError::disconnected).
+    ///
+    /// # Cancellation
+    ///
+    /// The node drops the future when it no longer needs the reply.
     fn send(
         &mut self,
         packed: Self::Packed,
         timeout: Duration,
     ) -> impl Future<Output = Result<Value, BackendError>> + Send;
 
-    /// The runtime of the caller, with tasks that end with it, as connections do. `None` where the client
-    /// library does not work.
+    /// Returns the caller's async runtime, or `None` if the client library cannot run in the calling context.
+    ///
+    /// Tasks that are spawned on the returned runtime must end when the caller's runtime shuts down, just as
+    /// the client library's connections do.
     fn runtime() -> Option<Arc<dyn Runtime>>;
 
-    /// Whether it is known already that nothing more can be sent, as the other side has closed it.
+    /// Returns `true` if the connection is already known to be closed, for example by the server.
+    ///
+    /// The node then reconnects before it sends the next command, unless the caller manages the connection.
+    /// The default implementation returns `false`.
     fn is_closed(&self) -> bool {
         false
     }
 
-    /// Replies over this connection may belong to other requests. It is dropped, unless it is one of the
-    /// user's: then it may connect anew.
+    /// Tells a caller-managed connection that its replies may no longer match their requests.
+    ///
+    /// The node calls this method after an unexpected reply, and the implementation should reconnect if it
+    /// can. The default implementation does nothing. The method is not called for connections that the node
+    /// opened itself, because the node replaces those.
     fn distrust(&self) {}
 }
 
-/// Makes a connection, with the login. The server has sent a reply by then, whatever that is: a stopped one
-/// accepts connections, too, as its kernel does that. One that closes a connection in plain text without a
-/// reply is [`disconnected`](BackendError::disconnected): it may want TLS.
+/// A function that opens and authenticates a connection for a [`Node`](super::Node).
+///
+/// Do not return the connection until the server has sent a reply. Any reply will do. A successful TCP
+/// handshake is not enough, because the kernel accepts connections even while the server process is paused.
+///
+/// If the server closes a plaintext connection without replying, mark the error as
+/// [`disconnected`](BackendError::disconnected). The node can then suggest that the port may require TLS.
 pub type Connect<C> = Arc<dyn Fn() -> BoxFuture<Result<C, BackendError>> + Send + Sync>;
 
 /// One connection to a node. The first command makes it; the first one after it broke replaces it, and so
@@ -94,15 +115,17 @@ pub(super) struct Link<C: ClientConnection> {
     pub(super) watcher: Option<Arc<Watcher>>,
 }
 
-/// What is behind the connections of a node.
+/// The kind of deployment behind a connection that you pass to [`Node::over`](super::Node::over).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "there is nothing else")]
 pub enum LeadsTo {
-    /// One server.
+    /// The connection leads to one standalone server.
     Server,
-    /// The servers of a Cluster, which may differ.
+    /// The connection leads to a Redis Cluster. The node always uses scripts, because the Cluster's servers
+    /// may support different native commands.
     Cluster,
-    /// One server or another: only the user knows.
+    /// The backend cannot tell what the connection leads to. The node treats Cluster redirections as
+    /// temporary errors, and may fall back to native commands.
     Unknown,
 }
 
@@ -280,7 +303,7 @@ impl<C: ClientConnection> Link<C> {
             return Ok(answer);
         }
         let Some(runtime) = C::runtime() else {
-            let message = "called outside of a runtime of the client library, as `#[tokio::main]` makes one";
+            let message = "called outside the client library's async runtime; use `#[tokio::main]`, for example";
             return Err(BackendError::new(BackendErrorKind::Rejected, message));
         };
         let delay = state.reconnect.begin(now);
@@ -305,7 +328,7 @@ impl<C: ClientConnection> Link<C> {
         let is_replaced = number != state.made;
         if number != NONE && number <= state.out_of_step {
             return (
-                Err(BackendError::new(BackendErrorKind::Indeterminate, "replies out of step")),
+                Err(BackendError::new(BackendErrorKind::Indeterminate, "reply discarded: it may belong to another request")),
                 is_replaced,
             );
         }
@@ -429,7 +452,7 @@ impl<C: ClientConnection> Connecting<C> {
             Err(mut error) => {
                 if error.is_disconnected() {
                     // A port that has replied before wants no TLS.
-                    let hint = if state.made == 0 { " (does the port want `rediss://`?)" } else { "" };
+                    let hint = if state.made == 0 { " (if the port requires TLS, use `rediss://`)" } else { "" };
                     let message = format!("connection failed{hint}");
                     error = BackendError::new(BackendErrorKind::Indeterminate, message).because_of(&error);
                 }
@@ -481,7 +504,7 @@ fn is_not_now(kind: BackendErrorKind, connection: Connection) -> bool {
 }
 
 fn ended() -> BackendError {
-    BackendError::new(BackendErrorKind::Indeterminate, "the connection has ended").disconnected()
+    BackendError::new(BackendErrorKind::Indeterminate, "the connection was closed").disconnected()
 }
 
 /// The number of no connection: they are counted from 1.

@@ -25,19 +25,39 @@ use crate::{
     runtime::PerRuntime,
 };
 
-/// A Redis or Valkey server as a node, over a client library that connects and sends.
+/// A complete [`LockBackend`] for a Redis or Valkey server, built on any client library.
+///
+/// You provide a [`ClientConnection`] that sends commands, and a function that connects. The node builds the
+/// commands, interprets the replies, and reconnects when necessary.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_core::redis::{ClientConnection, Connect, Node};
+///
+/// fn backend<C: ClientConnection>(address: &str, connect: Connect<C>) -> Node<C> {
+///     Node::server(connect, None).with_name(address)
+/// }
+/// ```
+///
+/// # Connections
 ///
 /// Each tokio runtime gets a separate connection, because a connection stalls while its runtime is blocked
 /// and closes when its runtime shuts down. Callers on other runtimes share one more connection. Clones of a
-/// node share all of them.
+/// node share all of these connections.
 pub struct Node<C: ClientConnection> {
     links: Arc<PerRuntime<Link<C>>>,
     name: Option<Arc<str>>,
 }
 
 impl<C: ClientConnection> Node<C> {
-    /// A server. The first request connects. Without `tracking`, it cannot [watch](LockBackend::watch) keys,
-    /// and calls that wait try again after their delay.
+    /// Creates a node for a standalone server.
+    ///
+    /// The node calls `connect` when it sends its first request, and again whenever it has to reconnect.
+    ///
+    /// `tracking` lets the node [watch](LockBackend::watch) keys, so that waiting calls are notified when a
+    /// lock is released. If you pass `None`, waiting calls get no notifications from this server and rely on
+    /// their retry delay.
     pub fn server(connect: Connect<C>, tracking: Option<Tracking<C>>) -> Self {
         Self::with(move || {
             Link::new(
@@ -48,13 +68,20 @@ impl<C: ClientConnection> Node<C> {
         })
     }
 
-    /// A whole Cluster. It gets scripts only, as its servers may differ, and cannot watch keys.
+    /// Creates a single node for a whole Redis Cluster.
+    ///
+    /// The connection that `connect` returns must route each command to the right server. The node always
+    /// uses scripts, because the Cluster's servers may support different native commands. It cannot watch
+    /// keys or report an uptime.
     pub fn cluster(connect: Connect<C>) -> Self {
         Self::with(move || Link::new(connect.clone(), LeadsTo::Cluster, None))
     }
 
-    /// A node over a connection of the user's, which is never replaced. Nothing is asked about its server,
-    /// since that may change at any time.
+    /// Creates a node that uses a connection that the caller manages.
+    ///
+    /// The node never replaces `connection`, so reconnecting is up to the caller or the client library. The
+    /// connection could lead to a different server at any time. The node therefore does not probe the server,
+    /// and cannot report its identity or uptime. It cannot watch keys either.
     pub fn over(connection: C, leads_to: LeadsTo) -> Self {
         Self::with(move || Link::over(connection.clone(), leads_to))
     }
@@ -63,7 +90,9 @@ impl<C: ClientConnection> Node<C> {
         Self { links: Arc::new(PerRuntime::new(link)), name: None }
     }
 
-    /// What errors call the node: an address, for example, without credentials.
+    /// Sets the name that identifies this node in error messages.
+    ///
+    /// The server's address is a good choice. Do not include credentials.
     #[must_use]
     pub fn with_name(mut self, name: impl Into<Arc<str>>) -> Self {
         self.name = Some(name.into());
@@ -183,7 +212,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, None);
         if call.link.server(|server| server.says(|it| it.denies_notes)) {
-            return Err(BackendError::new(BackendErrorKind::Rejected, "its user may not write notes"));
+            return Err(BackendError::new(BackendErrorKind::Rejected, "the Redis user may not write notes; grant it access to the note keys"));
         }
         call.send(|| Command::annotate(&request)).await.map(drop)
     }
@@ -200,7 +229,8 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         .await
     }
 
-    /// Rejected over a connection of the user's, and to a Cluster.
+    /// Waits until the keys may be free. The request is rejected unless the node was created by
+    /// [`Node::server`] with a [`Tracking`].
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
         let link = self.link();
         match (&link.watcher, C::runtime()) {
@@ -209,13 +239,13 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         }
     }
 
-    /// A request that waited in vain for a connection fails with the reason: the pause before the next
-    /// attempt may be longer than the timeout.
+    /// Returns the error for a request that timed out. If the last connection attempt failed, the error
+    /// includes the cause, because a request can time out while it waits for the next attempt.
     fn timed_out(&self, timeout: Duration) -> BackendError {
         self.link().timed_out(timeout)
     }
 
-    /// Over a connection of the user's, always.
+    /// Returns `true` once the node has connected. A caller-managed connection always counts as connected.
     fn has_connected(&self) -> bool {
         self.link().has_connected()
     }
@@ -224,20 +254,23 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         self.name.as_deref()
     }
 
-    /// Known for a connection that this node makes to a server.
+    /// Returns what the server has reported about itself. Only a node created by [`Node::server`] probes its
+    /// server.
     fn server(&self) -> Option<Arc<ServerInfo>> {
         self.link().server(|server| server.info())
     }
 
-    /// Known for a connection that this node makes to a server, if the user may call `INFO`.
+    /// Returns a lower bound on the server's uptime. This requires a node created by [`Node::server`], and a
+    /// Redis user that may call `INFO`.
     fn uptime(&self) -> Result<Duration, BackendError> {
         let link = self.link();
         let why_not = match (link.leads_to, link.is_given()) {
-            (_, true) => "the server of this connection has been running: open the node by its URL",
-            (LeadsTo::Cluster, _) => "a Cluster's servers have been running: lock on single servers",
+            (_, true) => "over a caller-managed connection; open the node by its URL",
+            (LeadsTo::Cluster, _) => "in a Cluster; use standalone servers",
             _ => return link.server(|server| server.uptime(now())),
         };
-        Err(BackendError::new(BackendErrorKind::Rejected, format!("it is not known how long {why_not}")))
+        let message = format!("cannot determine the server's uptime {why_not}");
+        Err(BackendError::new(BackendErrorKind::Rejected, message))
     }
 }
 

@@ -2,9 +2,12 @@
 
 use crate::text::debug_as_display;
 
-/// Refuses a URL with a part that the client would ignore, or that is invalid.
+/// Checks that a server's URL is valid and contains nothing that the client library would ignore.
 ///
-/// Blanks and control characters around it are ignored, as URL parsers do.
+/// `schemes` describes the URLs that your client library supports. Like other URL parsers, this function
+/// ignores whitespace and control characters at the start and the end of the URL.
+///
+/// # Examples
 ///
 /// ```
 /// use redlock_core::node_url::{InvalidUrl, Path, Scheme, check};
@@ -17,7 +20,7 @@ use crate::text::debug_as_display;
 ///
 /// # Errors
 ///
-/// The first part of the URL that is invalid.
+/// Returns an [`InvalidUrl`] that describes the first problem found.
 pub fn check(url: &str, schemes: &[Scheme]) -> Result<(), InvalidUrl> {
     let url = url.trim_matches(is_blank);
     let (scheme, rest) = url.split_once("://").ok_or(InvalidUrl::Scheme)?;
@@ -54,7 +57,17 @@ pub fn check(url: &str, schemes: &[Scheme]) -> Result<(), InvalidUrl> {
     }
 }
 
-/// The parts that URLs of one scheme may have.
+/// Describes a URL scheme for [`check`]: what its path means, and which parameters and fragments it allows.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_core::node_url::{Path, Scheme, check};
+///
+/// let cluster = Scheme::new("redis-cluster", Path::None).lists(&["node"]);
+/// assert!(check("redis-cluster://a:6379?node=b:6379&node=c:6379", &[cluster]).is_ok());
+/// assert!(check("redis-cluster://a:6379/4", &[cluster]).is_err());
+/// ```
 #[derive(Clone, Copy, Debug)]
 pub struct Scheme {
     name: &'static str,
@@ -65,94 +78,107 @@ pub struct Scheme {
 }
 
 impl Scheme {
-    /// A scheme, without `://` and in lower case, whose URLs have neither parameters nor a fragment.
+    /// Creates a scheme that allows no query parameters and no fragment.
+    ///
+    /// Write `name` in lower case and without `://`, for example `"redis"`.
     #[must_use]
     pub const fn new(name: &'static str, path: Path) -> Self {
         Self { name, path, parameters: &[], lists: &[], fragments: &[] }
     }
 
-    /// The parameters that the query may have once.
+    /// Sets the query parameters that may appear at most once in a URL.
     #[must_use]
     pub const fn parameters(self, parameters: &'static [&'static str]) -> Self {
         Self { parameters, ..self }
     }
 
-    /// The parameters that the query may have any number of times.
+    /// Sets the query parameters that may appear any number of times in a URL.
     #[must_use]
     pub const fn lists(self, lists: &'static [&'static str]) -> Self {
         Self { lists, ..self }
     }
 
-    /// The fragments that may follow the `#`.
+    /// Sets the fragments that a URL may end with. Write each fragment without the `#`.
     #[must_use]
     pub const fn fragments(self, fragments: &'static [&'static str]) -> Self {
         Self { fragments, ..self }
     }
 }
 
-/// The meaning of a URL's path.
+/// What the path of a URL means for a [`Scheme`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Path {
-    /// The number of a database.
+    /// The path is an optional database number, as in `redis://host/4`.
     Database,
-    /// A Unix socket.
+    /// The path is the location of a Unix socket.
     Socket,
-    /// None: there must be no path.
+    /// The URL must not have a path, other than a single `/`.
     None,
 }
 
-/// Why a URL is invalid. It has no text of the URL, which may be a part of a password.
+/// The reason why [`check`] rejected a URL.
+///
+/// The error is safe to log. It never quotes the URL, because any part of a malformed URL could belong to the
+/// password.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidUrl {
-    /// The scheme is missing or unknown.
-    #[error("it does not begin with a known scheme, such as redis://")]
+    /// The URL has no scheme, or its scheme is not supported.
+    #[error("the scheme is missing or not supported; use a scheme such as redis://")]
     Scheme,
-    /// A character ends the password early, or is not allowed in a URL.
+    /// The URL contains a character that must be percent-encoded, such as a space, or a `/` in the password.
     #[error(
-        "a `/`, `?`, `#` or blank in a user name or password has to be percent-encoded (%2F, %3F, %23, %20)"
+        "a `/`, `?`, `#` or space in a user name or password must be percent-encoded (%2F, %3F, %23, %20)"
     )]
     Unencoded,
-    /// There is a user without a password, or a password without the `:` before it. Clients would log in as the
-    /// user `default`.
-    #[error("it has a user without a password: it should be user:password@host, or :password@host")]
+    /// The URL has a user name without a password, or a password without a `:` before it.
+    ///
+    /// Client libraries would silently connect as the `default` user instead.
+    #[error("the user name has no password; write user:password@host or :password@host")]
     NoPassword,
     /// The host is missing or invalid.
-    #[error("it has no valid host")]
+    #[error("the host is missing or invalid")]
     Host,
     /// The port is not a number from 1 to 65535.
-    #[error("its port is not a number from 1 to 65535")]
+    #[error("the port must be a number from 1 to 65535")]
     Port,
-    /// The path is not the number of a database.
-    #[error("its path is not the number of a database, as in redis://host:port/4")]
+    /// The path is not a database number.
+    #[error("the path must be a database number, as in redis://host:port/4")]
     Database,
-    /// There is a path, and the scheme has none.
-    #[error("it has a path, which has no meaning here")]
+    /// The URL has a path, but its scheme does not allow a path.
+    #[error("this scheme does not support a path; remove it")]
     Path,
-    /// The client would ignore a parameter. Its name is here if it is one of a few well-known ones.
+    /// The query contains a parameter that the client library would ignore.
+    ///
+    /// The value is the parameter's name if it is a well-known name such as `db`. Other names are withheld,
+    /// because they could be part of a password.
     #[error(
-        "its query has {}, which has no meaning here (a URL is scheme://user:password@host:port/database)",
+        "the query contains {}, which is not supported; use scheme://user:password@host:port/database",
         .0.map_or_else(|| "an unknown parameter".to_owned(), |name| format!("the parameter `{name}`"))
     )]
     UnknownParameter(Option<&'static str>),
-    /// The client would use one of several parameters of this name.
-    #[error("its query has the parameter `{0}` more than once")]
+    /// The query repeats this parameter, and the client library would use only one of the values.
+    #[error("the query contains the parameter `{0}` more than once")]
     DuplicateParameter(&'static str),
-    /// The client would ignore the fragment, the part after the `#`.
-    #[error("its fragment (after the `#`) has no meaning here")]
+    /// The URL has a fragment (the part after `#`) that the client library would ignore.
+    #[error("the fragment (the part after `#`) is not supported; remove it")]
     Fragment,
 }
 
-/// Why a node cannot be opened. It has no text of the URL.
+/// The error that an adapter returns when it cannot create a backend from a URL or from its other settings.
+///
+/// The error never quotes the URL, so it cannot leak a password.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
     /// The URL is invalid.
     #[error("invalid URL: {0}")]
     Url(#[from] InvalidUrl),
-    /// The client library does not accept something else: TLS without its feature, a certificate, an empty
-    /// list of URLs.
+    /// The client library cannot use the configuration, for the reason in the string.
+    ///
+    /// For example, the URL requires TLS but the Cargo feature for TLS is disabled, a certificate is invalid,
+    /// or the list of URLs is empty.
     #[error("{0}")]
     Client(String),
 }
@@ -319,9 +345,9 @@ mod tests {
     fn an_error_is_one_line_that_names_the_part() {
         let text = |error: InvalidUrl| OpenError::from(error).to_string();
         let named = text(InvalidUrl::UnknownParameter(Some("db")));
-        assert!(named.starts_with("invalid URL: its query has the parameter `db`, which"), "{named}");
+        assert!(named.starts_with("invalid URL: the query contains the parameter `db`, which"), "{named}");
         let other = text(InvalidUrl::UnknownParameter(None));
-        assert!(other.starts_with("invalid URL: its query has an unknown parameter, which"), "{other}");
-        assert_eq!(text(InvalidUrl::Port), "invalid URL: its port is not a number from 1 to 65535");
+        assert!(other.starts_with("invalid URL: the query contains an unknown parameter, which"), "{other}");
+        assert_eq!(text(InvalidUrl::Port), "invalid URL: the port must be a number from 1 to 65535");
     }
 }

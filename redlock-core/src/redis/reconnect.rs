@@ -2,15 +2,36 @@
 
 use std::time::{Duration, Instant};
 
-/// The state of one node's connections, for authors of a [`LockBackend`](crate::LockBackend) that connects on
-/// demand.
+/// Tells a backend when to replace its connection to a server, and how long to wait before it reconnects.
 ///
-/// * A connection is silent when requests over it have had no reply for 2 seconds, and none got one
-///   meanwhile. It has to be replaced: nothing else shows that something between the client and the server
-///   has lost it.
-/// * Connections are made at a bounded rate: at once after one that served for a second, else after a pause
-///   that grows from 50 ms to half a second. So a client finds a restarted server soon, and waiting clients
-///   do not flood a server that closes each connection.
+/// Keep one `Reconnect` for each server in a [`LockBackend`](crate::LockBackend) that connects on demand. It
+/// solves two problems:
+///
+/// * **Dead connections.** A firewall or proxy can drop a connection without telling the client. The only
+///   symptom is that replies stop. If a request times out and no reply arrives in the next 2 s,
+///   [`is_silent`](Self::is_silent) tells you to replace the connection.
+/// * **Reconnection storms.** Clients must not flood a server that closes every connection, but they should
+///   find a restarted server quickly. [`begin`](Self::begin) therefore spaces out connection attempts with a
+///   backoff that grows from 50 ms to 500 ms. The backoff is reset once a connection has worked for 1 s.
+///
+/// # Examples
+///
+/// ```
+/// use std::time::{Duration, Instant};
+/// use redlock_core::reconnect::Reconnect;
+///
+/// let mut reconnect = Reconnect::new();
+/// let now = Instant::now();
+///
+/// // The first attempt starts immediately. If it fails, the second attempt has to wait.
+/// assert_eq!(reconnect.begin(now), Duration::ZERO);
+/// assert_eq!(reconnect.begin(now), Duration::from_millis(50));
+/// reconnect.connected();
+///
+/// // A request times out, and no reply arrives afterwards.
+/// reconnect.given_up(now + Duration::from_secs(1));
+/// assert!(reconnect.is_silent(now + Duration::from_secs(4)));
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct Reconnect {
     /// When the last connection was started.
@@ -22,16 +43,19 @@ pub struct Reconnect {
 }
 
 impl Reconnect {
-    /// A node without a connection so far.
+    /// Creates the state for a server to which the backend has not connected yet.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Requests a new connection: returns how long to wait before it is started. It counts from then.
+    /// Records a connection attempt, and returns how long to wait before you start it.
     ///
-    /// Use the connection once the server has sent something over it, whatever that is. A stopped server
-    /// accepts connections, too, as its kernel does that.
+    /// The backoff for the next attempt counts from the end of that wait.
+    ///
+    /// Do not use the new connection until the server has sent something over it. Any reply will do. A
+    /// successful TCP handshake is not enough, because the kernel accepts connections even while the server
+    /// process is paused.
     pub fn begin(&mut self, now: Instant) -> Duration {
         let delay = self.delay(now);
         self.begun = Some(now + delay);
@@ -40,12 +64,12 @@ impl Reconnect {
         delay
     }
 
-    /// The connection is made: requests that were given up before do not count against it.
+    /// Records that a new connection is ready. Requests that timed out earlier do not count against it.
     pub fn connected(&mut self) {
         self.silent_since = None;
     }
 
-    /// A request got a reply over the present connection.
+    /// Records that a reply arrived on the current connection.
     pub fn answered(&mut self, now: Instant) {
         self.answered_at(|| now);
     }
@@ -60,19 +84,26 @@ impl Reconnect {
         }
     }
 
-    /// A request over the present connection was given up without a reply.
+    /// Records that the backend stopped waiting for a reply on the current connection, usually after a
+    /// timeout.
     pub fn given_up(&mut self, now: Instant) {
         self.silent_since.get_or_insert(now);
     }
 
-    /// Whether the present connection has to be replaced, as it is silent.
+    /// Returns `true` if the current connection is unresponsive and should be replaced.
+    ///
+    /// A connection is unresponsive if no reply has arrived for more than 2 s after a call to
+    /// [`given_up`](Self::given_up). A connection that is merely idle is not unresponsive.
     #[must_use]
     pub fn is_silent(&self, now: Instant) -> bool {
         self.silent_since.is_some_and(|since| now.saturating_duration_since(since) > MAX_SILENCE)
     }
 
-    /// Whether a connection can be started at once. Only then replace a connection that works but asks for
-    /// [another](crate::redis::Connection::Replace), so that no request waits for that.
+    /// Returns `true` if the backoff has passed, so that a connection attempt could start immediately.
+    ///
+    /// Check this before you close a working connection because of
+    /// [`Connection::Replace`](crate::redis::Connection::Replace). If it returns `false`, keep the connection
+    /// for now, so that requests do not have to wait for the backoff.
     #[must_use]
     pub fn may_begin(&self, now: Instant) -> bool {
         self.delay(now).is_zero()

@@ -12,21 +12,21 @@ use crate::{
     token::Token,
 };
 
-/// What a server sends for a command, as a [`ClientConnection`](super::ClientConnection) passes it on.
+/// A raw reply from a server, as returned by [`ClientConnection::send`](super::ClientConnection::send).
 #[derive(Clone, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "whoever makes one has to know each kind")]
 pub enum Value {
-    /// Nil, of RESP2 or RESP3.
+    /// A nil reply in RESP2, or a null in RESP3.
     Nil,
     /// An integer.
     Number(i64),
-    /// A string of bytes.
+    /// A bulk string, which may contain any bytes.
     Text(Vec<u8>),
     /// An array.
     Array(Vec<Value>),
-    /// An error line, without the leading `-`; also one inside of an array.
+    /// An error reply, without the leading `-`. Use this variant for errors inside an array too.
     Error(String),
-    /// Anything else.
+    /// A reply of any other type.
     Other,
 }
 
@@ -67,7 +67,7 @@ impl Value {
     }
 }
 
-/// Without the texts, which may be tokens, or repeat them.
+/// Omits strings and error messages, because they may contain a lock's token.
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -81,17 +81,19 @@ impl fmt::Debug for Value {
     }
 }
 
-/// A server's reply to a [`Command`](super::Command), if it is no error line.
+/// A server's reply to a [`Command`](super::Command), when that reply is not an error.
+///
+/// Pass error replies to [`classify`](super::classify) instead.
 #[derive(Clone, PartialEq, Eq)]
 #[allow(clippy::exhaustive_enums, reason = "whoever makes one has to know each kind")]
 pub enum Reply {
-    /// Nil, of RESP2 or RESP3.
+    /// A nil reply in RESP2, or a null in RESP3.
     Nil,
     /// An integer.
     Number(i64),
-    /// A string of bytes.
+    /// A bulk string, which may contain any bytes.
     Text(Vec<u8>),
-    /// Anything else.
+    /// A reply of any other type, such as an array.
     Other,
 }
 
@@ -113,12 +115,25 @@ pub(super) enum Shape {
 }
 
 impl Reply {
-    /// The vote in a reply to [`Command::extend`](super::Command::extend),
-    /// [`Command::replace`](super::Command::replace), or [`Command::acquire`](super::Command::acquire).
+    /// Interprets the reply as a vote: 1 grants the request, and 0 refuses it.
+    ///
+    /// Use this method for replies to [`Command::acquire`](super::Command::acquire),
+    /// [`Command::extend`](super::Command::extend), [`Command::shorten`](super::Command::shorten) and
+    /// [`Command::replace`](super::Command::replace).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::{node::AcquireReply, redis::Reply};
+    ///
+    /// assert!(matches!(Reply::Number(1).vote(), Ok(AcquireReply::Granted)));
+    /// assert!(matches!(Reply::Number(0).vote(), Ok(AcquireReply::Refused)));
+    /// assert!(Reply::Nil.vote().is_err());
+    /// ```
     ///
     /// # Errors
     ///
-    /// [`Reply::unexpected`], for any other reply.
+    /// Returns [`Reply::unexpected`] if the reply is neither 0 nor 1.
     pub fn vote(&self) -> Result<AcquireReply, BackendError> {
         match self {
             Self::Number(1) => Ok(AcquireReply::Granted),
@@ -127,13 +142,15 @@ impl Reply {
         }
     }
 
-    /// The meaning of a reply to [`Command::acquire_fenced`](super::Command::acquire_fenced) or
-    /// [`Command::raise`](super::Command::raise): 0 is a refusal, and a number up to 2^53 - 1 is the highest
-    /// counter.
+    /// Interprets the reply as a vote with a fencing counter.
+    ///
+    /// Use this method for replies to [`Command::acquire_fenced`](super::Command::acquire_fenced) and
+    /// [`Command::raise`](super::Command::raise). A reply of 0 refuses the request. A number from 1 to 2^53 -
+    /// 1 grants the request, and is the highest fencing counter of the lock's keys.
     ///
     /// # Errors
     ///
-    /// [`Reply::unexpected`], for any other reply.
+    /// Returns [`Reply::unexpected`] for any other reply.
     pub fn fenced(&self) -> Result<FencedReply, BackendError> {
         match self {
             Self::Number(0) => Ok(FencedReply::Refused),
@@ -177,15 +194,17 @@ impl Reply {
         }
     }
 
-    /// The error for a reply that is none to the command: it may belong to another request, come from a
-    /// proxy, or come after the command has taken effect.
+    /// Returns the error for a reply that does not match its command.
+    ///
+    /// Such a reply may belong to another request or come from a proxy. The command may still have taken
+    /// effect, so the error is [`Indeterminate`](BackendErrorKind::Indeterminate).
     #[must_use]
     pub fn unexpected() -> BackendError {
-        BackendError::new(BackendErrorKind::Indeterminate, "an answer of another type")
+        BackendError::new(BackendErrorKind::Indeterminate, "the server sent a reply of an unexpected type")
     }
 }
 
-/// Without the text, which may be a token.
+/// Omits the content of `Text`, because it may be a lock's token.
 impl fmt::Debug for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -210,8 +229,19 @@ impl Shape {
     }
 }
 
-/// The state of a key, from the beginning of its value, if it has one, its TTL in ms (negative without an
-/// expiry), and what is stored at the note's key, if it was read. A note of another holder is left out.
+/// Builds a [`KeyState`] from one entry of the reply to [`Command::inspect`](super::Command::inspect).
+///
+/// * `value` is the start of the key's value, or `None` if the key does not exist.
+/// * `ttl` is the key's remaining TTL in milliseconds. It is negative if the key has no expiry.
+/// * `note` is the value of the note's key, if you read it. A note that another holder wrote is ignored.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_core::{node::KeyState, redis::key_state};
+///
+/// assert!(matches!(key_state(None, -2, None), KeyState::Free));
+/// ```
 #[must_use]
 pub fn key_state(value: Option<&[u8]>, ttl: i64, note: Option<&[u8]>) -> KeyState {
     let Some(value) = value else { return KeyState::Free };

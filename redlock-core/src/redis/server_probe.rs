@@ -11,12 +11,15 @@ use crate::{
     resources::Resources,
 };
 
-/// What the server behind the present connection of a backend reveals about itself, for
-/// [`LockBackend::server`](crate::LockBackend::server) and
-/// [`LockBackend::uptime`](crate::LockBackend::uptime). The backend asks over each connection, beside the
-/// first request, which takes no longer for it. Without an answer, later requests ask again.
+/// Finds out and remembers the identity, role and uptime of the server behind a backend's connection.
 ///
-/// A connection has a number: how many have been made so far. 0 is none.
+/// Use it to implement [`LockBackend::server`](crate::LockBackend::server) and
+/// [`LockBackend::uptime`](crate::LockBackend::uptime). Wrap each request that can grant a lock in
+/// [`along_with`](Self::along_with). The first request on each connection then also sends a probe, without an
+/// extra round trip. If the probe gets no reply, a later request sends it again.
+///
+/// A new connection may lead to a different or restarted server, so the backend must number its connections.
+/// The first connection is number 1, and 0 means that the backend has not connected yet.
 #[derive(Debug)]
 pub struct ServerProbe {
     /// The last connection, or the first one before it is made.
@@ -24,46 +27,58 @@ pub struct ServerProbe {
 }
 
 impl ServerProbe {
-    /// A server that is still unknown.
+    /// Creates a probe that knows nothing about the server yet.
     #[must_use]
     pub fn new() -> Self {
         Self { last: Mutex::new((1, Arc::default())) }
     }
 
-    /// What the server behind this connection has revealed.
+    /// Returns what the server has reported on the connection with this number, or `None` if it has reported
+    /// nothing.
     #[must_use]
     pub fn server(&self, connection: u64) -> Option<Arc<ServerInfo>> {
         self.over(connection).info()
     }
 
-    /// How long the server behind this connection has been running at least.
+    /// Returns a lower bound on the uptime, at `now`, of the server behind the connection with this number.
     ///
     /// # Errors
     ///
-    /// [`Rejected`](crate::BackendErrorKind::Rejected) if it does not reveal that, and
-    /// [`Transient`](crate::BackendErrorKind::Transient) while it has not answered: then the next request
-    /// asks.
+    /// * The error is [`Rejected`](crate::BackendErrorKind::Rejected) if the server does not report its
+    ///   uptime.
+    /// * The error is [`Transient`](crate::BackendErrorKind::Transient) if the server has not replied to a
+    ///   probe yet. The next request then sends a probe.
     pub fn uptime(&self, connection: u64, now: Instant) -> Result<Duration, BackendError> {
         self.over(connection).uptime(now)
     }
 
-    /// How long after its start a request with this timeout may wait for the answer. It is less than the
-    /// timeout, at which the request would end and lose its grant.
+    /// Returns how long a request with this timeout may wait for the probe's reply, counted from the
+    /// request's start.
+    ///
+    /// The result is 7/8 of `timeout`. If the request waited for its whole timeout, a slow probe would make
+    /// it fail even though the server had granted the lock.
     #[must_use]
     pub fn patience(timeout: Duration) -> Duration {
         timeout - timeout / 8
     }
 
-    /// The question about the server, for [`along_with`](Self::along_with): a script, which has the keys of
-    /// the request beside it, so that each proxy lets it pass. Where the server refuses `INFO` to scripts,
-    /// but maybe not to the user, a plain `INFO` follows. `None` is an answer that reveals nothing.
+    /// Sends a probe through `send`, and returns what the server reports about itself.
     ///
-    /// `send` sends a command, once. `is_connected` is whether there is a connection now.
+    /// Call this method from the `ask` closure of [`along_with`](Self::along_with). It returns `None` if the
+    /// reply contains no information.
+    ///
+    /// The probe is a script that calls `INFO`. It carries the `keys` of the lock request, so that proxies
+    /// can route it. Some servers forbid `INFO` in scripts but may allow the user to call it directly. In
+    /// that case, a plain `INFO` command follows.
+    ///
+    /// `clock` returns the current time, and `is_connected` returns whether the backend currently has a
+    /// connection. `send` must send its command only once.
     ///
     /// # Errors
     ///
-    /// Those of `send`. A connection or a login that is refused is
-    /// [`Transient`](crate::BackendErrorKind::Transient), as it says nothing about the server.
+    /// Returns the errors of `send`. A refused connection or refused credentials are reported as
+    /// [`Transient`](crate::BackendErrorKind::Transient), because they do not show whether the server would
+    /// answer the probe.
     pub async fn question<'a, A>(
         &self,
         keys: &'a Resources,
@@ -78,20 +93,29 @@ impl ServerProbe {
         server.question(keys, clock, is_connected, send).await
     }
 
-    /// Runs a request that may grant, and asks the server about itself when the connection is new: behind
-    /// the request, which is polled first, or after its reply when that came over a connection that was made
-    /// meanwhile.
+    /// Runs a request that can grant a lock, and probes the server at the same time if necessary.
     ///
-    /// `connection` is the number of connections that have been made. `ask` asks the
-    /// [`question`](Self::question), and ends within the [`patience`](Self::patience) that the request has
-    /// for it; `None` is a reply that reveals nothing. A server that replies so, or rejects the question, is
-    /// not asked again over this connection. One that has revealed itself is asked again after 5 seconds if
-    /// somebody needs the [`uptime`](Self::uptime), as its role or settings may change. When it has not
-    /// answered three times, fewer and fewer requests ask, until somebody needs the [`uptime`](Self::uptime).
+    /// `connection` returns the number of connections that the backend has made so far. `ask` sends the probe
+    /// by calling [`question`](Self::question), and must finish within the request's
+    /// [`patience`](Self::patience).
+    ///
+    /// `request` is polled first, so the probe never gets ahead of it. If the backend reconnects during the
+    /// request, the new connection is probed after the request's reply arrives.
+    ///
+    /// The outcome of a probe determines when the server is probed again:
+    ///
+    /// * If the server reported its details, it is probed again after 5 s, because its role or settings may
+    ///   change. This happens only if [`uptime`](Self::uptime) has been called. If the details came from a
+    ///   plain `INFO`, every request then sends a probe, because a proxy could be hiding a restart.
+    /// * If the server rejected the probe, or `ask` returned `None`, the server is not probed again on this
+    ///   connection.
+    /// * If three probes in a row got no reply, probes become less and less frequent. A call to
+    ///   [`uptime`](Self::uptime) resets this backoff.
     ///
     /// # Errors
     ///
-    /// Those of the request, but not those of `ask`. That of a Sentinel says what it is.
+    /// Returns the errors of `request`, but never the errors of `ask`. If the request failed because the
+    /// server is a Sentinel, the error's message says so.
     pub async fn along_with<T, A>(
         &self,
         connection: impl Fn() -> u64 + Send + Sync,

@@ -2,18 +2,13 @@
 
 use std::fmt;
 
-/// A key that belongs to a resource: of the counter for its fencing tokens, of the note of its holder, of its
-/// readers, or of those who wait for them.
+/// The name of an extra Redis key that stores a resource's fencing counter, note or shared-lock state.
 ///
-/// Its `Display` is the key: for the resource `a` it is `{a}:fence`, `{a}:note`, `{a}:read-locks` or
-/// `{a}:read-waits`, and for one whose name contains a `}`, such as `{a}:b`, it is `{a}:b.fence` and so on.
-/// No two resources share such a key. On a Cluster, it is in the slot of its resource, with one exception: a
-/// name that contains a `}`, but has no hash tag (`a}b`, `{}a`). A Cluster rejects requests that need both
-/// keys with `CROSSSLOT` there.
+/// Format a `SideKey` with `Display` to get the name. The extra keys of the resource `a` are `{a}:fence`,
+/// `{a}:note`, `{a}:read-locks` and `{a}:read-waits`. If the resource's name already contains a `}`, only a
+/// suffix is added: the counter of `{a}:b` is `{a}:b.fence`. Two resources never share an extra key.
 ///
-/// A resource whose name is such a key of another one should not be locked. While the counter or the note
-/// is there, nobody gets that lock. While a client holds such a lock, requests that would need the counter
-/// are rejected, and no note is written.
+/// # Examples
 ///
 /// ```
 /// use redlock_core::redis::SideKey;
@@ -21,6 +16,18 @@ use std::fmt;
 /// assert_eq!(SideKey::counter("report").to_string(), "{report}:fence");
 /// assert_eq!(SideKey::note("{account:1}:balance").to_string(), "{account:1}:balance.note");
 /// ```
+///
+/// # Redis Cluster
+///
+/// The braces form a hash tag, which puts the extra key in the same slot as its resource. This does not work
+/// for a name that contains a `}` but has no valid hash tag, such as `a}b` or `{}a`. For such a name, a
+/// Cluster rejects requests that need both keys with `CROSSSLOT`.
+///
+/// # Name collisions
+///
+/// Do not lock a resource whose name is an extra key of another resource, such as `{a}:fence`. No client can
+/// acquire that lock while the counter or note exists. While a client does hold that lock, requests that need
+/// the counter are rejected, or the note is not written.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SideKey<'a> {
     resource: &'a str,
@@ -37,25 +44,25 @@ pub(super) enum SideKind {
 }
 
 impl<'a> SideKey<'a> {
-    /// That of a resource's counter for fencing tokens.
+    /// Returns the key that stores the resource's counter for fencing tokens.
     #[must_use]
     pub fn counter(resource: &'a str) -> Self {
         Self::new(resource, SideKind::Counter)
     }
 
-    /// That of the note of a resource's holder.
+    /// Returns the key that stores the note of the resource's holder.
     #[must_use]
     pub fn note(resource: &'a str) -> Self {
         Self::new(resource, SideKind::Note)
     }
 
-    /// That of the readers who [share](crate::LockRequest::shared) a resource.
+    /// Returns the key that lists the readers of a [shared lock](crate::LockRequest::shared) on the resource.
     #[must_use]
     pub fn readers(resource: &'a str) -> Self {
         Self::new(resource, SideKind::Readers)
     }
 
-    /// That which is there while new readers have to wait.
+    /// Returns the key that exists while a waiting writer holds back new readers of the resource.
     #[must_use]
     pub fn waits(resource: &'a str) -> Self {
         Self::new(resource, SideKind::Waits)
@@ -65,8 +72,9 @@ impl<'a> SideKey<'a> {
         Self { resource, kind }
     }
 
-    /// What the key consists of, one behind the other. A client that copies them into its command needs no
-    /// string for the key.
+    /// Returns three strings that form the key's name when they are concatenated.
+    ///
+    /// A client library can copy them straight into its buffer, which avoids allocating a `String`.
     #[must_use]
     pub fn parts(self) -> [&'a str; 3] {
         // The ends differ, so a key of one form is none of the other.
@@ -91,7 +99,7 @@ impl fmt::Display for SideKey<'_> {
     }
 }
 
-/// As a string.
+/// Formats the key's name as a quoted string.
 impl fmt::Debug for SideKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.to_string(), f)

@@ -22,20 +22,21 @@ use crate::{
     runtime::{BoxFuture, Runtime, TokioRuntime},
 };
 
-/// How a [`Node`] over plain TCP logs in. The default is not at all.
+/// The credentials and database for a [`Node`] that uses plain TCP. By default, the node does not
+/// authenticate.
 #[derive(Clone, Default)]
 #[deprecated(note = "open the server with `redlock-redis-rs` or `redlock-fred`")]
 #[allow(clippy::exhaustive_structs, reason = "whoever makes one has to know each field")]
 pub struct Login {
-    /// The user of the password. Without one, it is the server's user `default`.
+    /// The Redis user name. `None` means the `default` user.
     pub user: Option<String>,
-    /// The password. Without one, no user logs in.
+    /// The password. If it is `None`, the node does not authenticate and ignores `user`.
     pub password: Option<String>,
-    /// The number of the database, by default 0.
+    /// The database number. The default is 0.
     pub database: i64,
 }
 
-/// A plain TCP connection to a server. Clones share it; the last one closes it.
+/// A plain TCP connection to a server. Clones share the connection, and dropping the last clone closes it.
 #[derive(Clone)]
 #[deprecated(note = "open the server with `redlock-redis-rs` or `redlock-fred`")]
 pub struct TcpConnection(UnboundedSender<Request>);
@@ -44,7 +45,8 @@ pub struct TcpConnection(UnboundedSender<Request>);
 type Request = (Vec<u8>, Sender<Value>);
 
 impl Node<TcpConnection> {
-    /// A server over plain TCP, under tokio and without a client library. The first request connects.
+    /// Creates a node that connects over plain TCP on its first request. It requires tokio, but no client
+    /// library.
     #[deprecated(note = "open the server with `redlock-redis-rs` or `redlock-fred`")]
     #[doc(hidden)]
     pub fn tcp(host: impl Into<String>, port: u16, login: Login) -> Self {

@@ -14,14 +14,22 @@ use crate::{
     runtime::BoxFuture,
 };
 
-/// How a node watches keys: over a connection of its own, with RESP3.
+/// The settings that let a [`Node`](super::Node) receive release notifications from its server.
+///
+/// The node watches keys over a dedicated RESP3 connection, and sends `CLIENT TRACKING ON` itself.
+/// [`Watcher`] explains how this works.
 #[derive(Clone)]
 #[allow(clippy::exhaustive_structs, reason = "whoever makes one has to know each field")]
 pub struct Tracking<C> {
-    /// Connects, logs in, and from then on passes on what the server pushes. An error is marked as
-    /// [`disconnected`](BackendError::disconnected) when the server has closed the connection.
+    /// Opens and authenticates a RESP3 connection, and forwards the server's push messages to the given
+    /// [`Reports`].
+    ///
+    /// If the server closes the connection during setup, mark the error as
+    /// [`disconnected`](BackendError::disconnected).
     pub connect: Arc<dyn Fn(Reports) -> BoxFuture<Result<C, BackendError>> + Send + Sync>,
-    /// After which time keys are read again, for a client library that does not pass on every report.
+    /// The interval at which to poll the watched keys, or `None` to rely on notifications alone.
+    ///
+    /// Set an interval if the client library can drop push messages.
     pub reread: Option<Duration>,
 }
 
@@ -86,7 +94,7 @@ fn is_free(reply: Value) -> Result<bool, BackendError> {
 /// closes it during its set-up has refused that.
 fn refused(error: BackendError) -> BackendError {
     if error.is_disconnected() {
-        let message = "the connection for watching was closed";
+        let message = "the server closed the connection for release notifications during setup";
         return BackendError::new(BackendErrorKind::Rejected, message).because_of(&error);
     }
     error

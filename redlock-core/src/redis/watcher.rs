@@ -19,36 +19,47 @@ use crate::{
     runtime::{BoxFuture, Runtime, within},
 };
 
-/// [`LockBackend::watch`](crate::LockBackend::watch) over a connection that is there for nothing else, for a
-/// server with RESP3 and client-side caching (Redis from 6.0, Valkey).
+/// Implements [`LockBackend::watch`](crate::LockBackend::watch), so that waiting calls learn when a lock is
+/// released.
 ///
-/// The first watch makes the connection, with `HELLO 3` and `CLIENT TRACKING ON`. A watched key is read with
-/// `GET`. The server remembers that, and reports the next change of the key: its removal, its expiry, but
-/// also its extension, so the key is read again, unless all of its watches are eager. All watches share the
-/// connection and the readings. It is closed 10 seconds after the last watch.
+/// The watcher uses the invalidation messages of client-side caching, which require RESP3 and Redis 6.0 or
+/// any version of Valkey. The first watch opens a dedicated connection with `HELLO 3` and
+/// `CLIENT TRACKING ON`. The watcher then reads each watched key with `GET`, which makes the server report
+/// the key's next change.
 ///
-/// When the server refuses such a connection, watches are rejected for 30 seconds before it is asked again;
-/// when it cannot be reached, connections are made at the rate of [`Reconnect`].
+/// A change can be a release or an expiry, but it can also be an extension. The watcher therefore reads the
+/// key again to check that it is free. It skips this check if all watches of the key are
+/// [eager](Watch::eager).
+///
+/// All watches share the connection and the results of its reads. The watcher closes the connection 10 s
+/// after the last watch ends.
+///
+/// If the server refuses the connection, the watcher rejects all watches for 30 s before it tries again. If
+/// the server is unreachable, the watcher reconnects with the backoff of [`Reconnect`].
 pub struct Watcher {
     connect: Box<dyn Fn(Reports) -> Connecting + Send + Sync>,
     reread: Option<Duration>,
     state: Mutex<Subscription>,
 }
 
-/// A connection over which the server tracks what is read.
+/// A connection with `CLIENT TRACKING` enabled, which a [`Watcher`] uses to read keys.
 pub trait TrackedConnection: Send + Sync + 'static {
-    /// Reads a key with `GET`: whether it is free. A value of another type is not free.
+    /// Reads the key with `GET`, and returns `true` if it does not exist.
+    ///
+    /// Return `false` for a key that is not a string, because such a key also blocks the lock.
     ///
     /// # Errors
     ///
-    /// [`BackendErrorKind::Rejected`] when this key may not be read; after other errors the connection is
-    /// dropped.
+    /// Return a [`BackendErrorKind::Rejected`] error if the Redis user may not read this key. Only the
+    /// watches of this key then fail. After any other error, the watcher drops the connection.
     fn is_free(&self, name: Arc<str>) -> BoxFuture<Result<bool, BackendError>>;
 }
 
 type Connecting = BoxFuture<Result<Arc<dyn TrackedConnection>, BackendError>>;
 
-/// What the server reports over one connection of a [`Watcher`].
+/// The handle through which a connection forwards the server's invalidation messages to its [`Watcher`].
+///
+/// The watcher creates a new handle for each connection.
 #[derive(Clone, Debug)]
 pub struct Reports {
     watcher: Weak<Watcher>,
@@ -78,15 +89,19 @@ enum Step {
 }
 
 impl Watcher {
-    /// Makes its connections with `connect`, which logs in, turns tracking on, and passes on what the server
-    /// reports. An error of the kind [`BackendErrorKind::Rejected`] says that the server does not let this
-    /// client watch. It has two seconds.
+    /// Creates a watcher that calls `connect` whenever it needs a connection.
+    ///
+    /// `connect` must authenticate, enable tracking, and arrange for the server's invalidation messages to
+    /// reach the given [`Reports`]. It must finish within 2 s. It should return a
+    /// [`BackendErrorKind::Rejected`] error if the server does not allow this client to watch keys.
     pub fn new(connect: impl Fn(Reports) -> Connecting + Send + Sync + 'static) -> Self {
         Self::with(Box::new(connect), None)
     }
 
-    /// As [`Watcher::new`], for a client that does not pass on every report: keys that are watched are also
-    /// read again after each such time.
+    /// Creates a watcher that also polls the watched keys at the interval `every`.
+    ///
+    /// Use this constructor if the client library can drop invalidation messages. `connect` has the same
+    /// requirements as in [`Watcher::new`].
     pub fn rereading(
         every: Duration,
         connect: impl Fn(Reports) -> Connecting + Send + Sync + 'static,
@@ -98,12 +113,15 @@ impl Watcher {
         Self { connect, reread, state: Mutex::default() }
     }
 
-    /// Waits until the keys may be free. The connection lives on `runtime`, which drops its tasks when it ends;
-    /// then watches end with an error.
+    /// Waits until the requested keys may be free.
+    ///
+    /// The watcher runs its connection in a task on `runtime`.
     ///
     /// # Errors
     ///
-    /// Those of [`LockBackend::watch`](crate::LockBackend::watch).
+    /// Returns an error if the request times out, if the server does not allow watching, or if the connection
+    /// fails. A watch also fails if the runtime shuts down and drops the connection's task.
+    /// [`LockBackend::watch`](crate::LockBackend::watch) describes the kinds of error.
     pub async fn watch(
         self: &Arc<Self>,
         runtime: &Arc<dyn Runtime>,
@@ -159,14 +177,17 @@ impl fmt::Debug for Watcher {
 }
 
 impl Reports {
-    /// The server has reported the change of a key.
+    /// Tells the watcher that the server has sent an invalidation message for the key `name`.
     pub fn changed(&self, name: &[u8]) {
         // Names of locks are text, so this is another's.
         let Ok(name) = std::str::from_utf8(name) else { return };
         self.report(|state| state.keys.changed(name));
     }
 
-    /// The server has reported that any key may have been changed, as after `FLUSHALL`; or reports were lost.
+    /// Tells the watcher that any key may have changed.
+    ///
+    /// Call this method when the server invalidates all keys, as it does after `FLUSHALL`. Also call it if
+    /// the client library has dropped messages.
     pub fn all_changed(&self) {
         self.report(|state| {
             state.keys.all_changed();
@@ -174,7 +195,7 @@ impl Reports {
         });
     }
 
-    /// The connection is lost. Later reports over it have no effect.
+    /// Tells the watcher that the connection was lost. Later calls on this handle have no effect.
     pub fn lost(&self) {
         self.report(|state| {
             state.is_lost = true;
@@ -344,7 +365,7 @@ impl Drop for Driver {
 }
 
 fn lost() -> BackendError {
-    BackendError::new(BackendErrorKind::Indeterminate, "the connection for watching is lost")
+    BackendError::new(BackendErrorKind::Indeterminate, "the connection for release notifications was lost")
 }
 
 /// How long a connection without a watch is kept.
