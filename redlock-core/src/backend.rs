@@ -1,4 +1,4 @@
-//! The interface to a client library: one node, the requests to it, and its replies.
+//! The interface between the lock manager and a client library: the backend trait, its replies and errors.
 
 use std::{any::Any, error::Error as StdError, fmt, iter, num::NonZeroU64, sync::Arc, time::Duration};
 
@@ -24,60 +24,214 @@ pub use self::requests::{
     Acquire, AcquireFenced, Annotate, Extend, HoldBack, Raise, Release, Replace, Shorten,
 };
 
-/// One node: a server that grants, extends and releases keys, independent of all other nodes.
+/// Connects the lock manager to one node, which is usually one Redis server.
 ///
-/// Implement it for a client of your own, with [`async_trait`](macro@async_trait). `redlock-redis-rs`
-/// implements it for redis-rs, and [`MemoryBackend`](crate::memory::MemoryBackend) is an in-process node.
+/// Implement this trait, with [`async_trait`](macro@async_trait), to use a client library or a data store
+/// that has no adapter yet. `redlock-redis-rs` implements it for redis-rs, and
+/// [`MemoryBackend`](crate::MemoryBackend) implements it in memory for tests. The lock manager counts the
+/// votes, retries and tracks each lock's validity. A backend only sends requests to its server, which must be
+/// independent of all other nodes.
 ///
 /// # Contract
 ///
-/// 1. **A key is held by a token.** `acquire` stores the token at each resource's key, for `ttl`, where no
-///    other token is. `extend` and `release` change a key only while it holds the request's token, and never
-///    a key with another token. Names and tokens are compared byte for byte, whatever they contain.
-/// 2. **All or nothing.** `acquire`, `extend` and `replace` of several resources change all of their keys or
-///    none, at one instant. `release` removes every key that holds the token, even if others do not.
-/// 3. **Idempotent in the token.** A client library may send an `acquire` twice. The node then replies
-///    [`AcquireReply::Granted`] both times, and the second time makes the key live neither longer nor
-///    shorter. The same holds for a `replace`, in its new token.
-/// 4. **Extend never shortens.** `extend` and `replace` make each key live until `ttl` from now. A key that
-///    already lives longer keeps its expiry: a late extension must not shorten a newer one.
-/// 5. **In order.** Requests for one key take effect in the order in which their futures were first polled,
-///    for as long as the connection lasts, even if an earlier one was dropped or timed out. (A request may
-///    never take effect; one that was never polled does not.) So a release comes behind the acquire whose
-///    keys it removes. The connections of a pool do not keep this order; one connection, or one queue, does.
-/// 6. **One round trip, at most once.** A request is one command, sent at most once. The backend does not
-///    retry: it never sends a command again that may have been executed. (A `release` that the server refuses
-///    as a command that it does not know may follow in another form. An `acquire` may not, as its own release
-///    may be behind it.)
-/// 7. **Bounded by the timeout.** The client library gets the `timeout`, which includes connecting. It waits
-///    for a reply until then, and sends nothing later. Dropping the future also ends a request, but not every
-///    client stops for it. Where `caller_enforces_timeout` is set, the caller drops the future at the
-///    timeout: a backend whose requests end when they are dropped needs no timer of its own then.
-/// 8. **Classified errors.** The [`BackendErrorKind`] of an error states what is known about the request.
-/// 9. **One identity.** After a grant, a server has the same [`id`](ServerInfo::id) over every connection,
-///    and no two servers share one. A backend that does not know it always returns `None`.
-/// 10. **A watch waits, and misses nothing.** A [`watch`](Self::watch) completes when its keys are free, or
-///     have become free since its first poll and stay so, whoever removed them and whether they expired. It
-///     does not complete again and again while they are held, unless it is [eager](Watch::eager), and they
-///     change.
-/// 11. **Counters only grow.** A node that [can fence](Self::can_fence) has a counter for each resource, from
-///     1 to 2^53 - 1, which outlives the key. `acquire_fenced` and `raise` change it as they say, at one
-///     instant with the keys, and nothing else does.
-/// 12. **An uptime is never too long.** After a grant, the server that granted has been running for at least
-///     [`uptime`](Self::uptime). Whatever may forget keys begins a new one.
-/// 13. **A note changes no lock.** On a node that [can annotate](Self::can_annotate), `annotate` and a note
-///     change no key, and no other request depends on them. `inspect` shows a note only while the token
-///     that has written it holds the key. When the key expires, so does the note.
-/// 14. **Readers keep writers out, and no other reader.** On a node that [can share](Self::can_share), any
-///     number of tokens hold a key at one time if all of their requests are `shared`, each until its own TTL
-///     has passed. For every other request, and so for all clients, the key is held for as long as one of
-///     them holds it. The other clauses apply to each reader as to a holder.
-/// 15. **Shortening is never early.** On a node that [can shorten](Self::can_shorten), `shorten` makes each
-///     key that holds the token expire `ttl` from now, and no sooner. It leaves a key alone that expires
-///     sooner anyway, or that holds another token. For a shared lock, it affects only the reader with that
-///     token.
+/// Mutual exclusion depends on each backend following a contract of 15 numbered clauses. Every backend must
+/// implement [three methods](#the-three-required-methods) and follow clauses 1 to 8. Everything else is an
+/// [optional ability](#optional-abilities), whose clause applies only if you implement that ability.
 ///
-/// A request that panics counts as [`BackendErrorKind::Indeterminate`], and is not polled again.
+/// To test a backend, enable the `conformance` feature and run the suite in the `conformance` module. The
+/// suite reports each violation with the number of its clause.
+///
+/// # The three required methods
+///
+/// * [`acquire`](Self::acquire) stores a lock's token in its keys, with a time to live (TTL).
+/// * [`extend`](Self::extend) makes those keys expire later.
+/// * [`release`](Self::release) deletes those keys.
+///
+/// A lock has one key for each resource that it covers. Its *token* is the random value that identifies the
+/// holder. Clauses 1 to 8 describe these three methods. Clauses 5 to 8 also govern the optional requests,
+/// unless a method says otherwise.
+///
+/// ## Clause 1: a key is held by a token
+///
+/// `acquire` stores the request's token in each key for `ttl`, but never overwrites another token. `extend`
+/// and `release` change a key only while it holds the request's token. The backend must compare resource
+/// names and tokens byte for byte, whatever characters they contain.
+///
+/// ## Clause 2: all or nothing
+///
+/// If a request names several resources, `acquire` and `extend` must atomically change either all of the keys
+/// or none. `release` is the exception: it deletes every key that holds the token, even if other keys do not.
+///
+/// ## Clause 3: idempotent in the token
+///
+/// The server may receive the same `acquire` twice, for example after a connection was lost. It must reply
+/// [`AcquireReply::Granted`] both times. The second request must leave the keys' expiry times unchanged.
+///
+/// ## Clause 4: extend never shortens
+///
+/// `extend` makes each key expire `ttl` from now, unless the key would expire later anyway. In that case the
+/// key keeps its expiry time, so that a delayed extension cannot undo a newer one.
+///
+/// ## Clause 5: in order
+///
+/// Requests for the same key must take effect in the order in which their futures were first polled, for as
+/// long as the connection lasts. This holds even if an earlier request was dropped or timed out. Otherwise a
+/// release could overtake the acquire that it is meant to undo, and leave the keys behind.
+///
+/// A request may fail to take effect at all, and a request that was never polled must have no effect. A
+/// single connection or a single queue preserves the order, but a connection pool does not. See
+/// [Queues and pools](#queues-and-pools).
+///
+/// ## Clause 6: one round trip, at most once
+///
+/// Each request must be a single command, sent at most once. The backend must never resend a command that the
+/// server may have executed, because retrying is the lock manager's job.
+///
+/// There is one exception. If the server refuses a `release` because it does not know the command, the
+/// backend may send the release again as a different command. It must not do that for an `acquire`, because
+/// the matching release may already have been sent.
+///
+/// ## Clause 7: bounded by the timeout
+///
+/// Each request has a `timeout`, which includes the time to connect. The backend must wait for a reply until
+/// the timeout, and must send nothing for that request afterwards. Pass the timeout to your client library,
+/// because some libraries continue with a request after its future is dropped.
+///
+/// If a request has `caller_enforces_timeout` set, the caller drops its future at the timeout. The backend
+/// then needs no timer of its own, provided that dropping the future really ends the request.
+///
+/// ## Clause 8: classified errors
+///
+/// Each error must have the [`BackendErrorKind`] that describes what is known about the request. The kind
+/// tells the lock manager whether the request may have taken effect, and whether a retry can help.
+///
+/// If a request panics, the lock manager treats that as [`BackendErrorKind::Indeterminate`] and does not poll
+/// the request again.
+///
+/// # Optional abilities
+///
+/// The remaining methods have defaults, so you can add these abilities one at a time.
+///
+/// | Ability | Methods | Clause |
+/// |---|---|---|
+/// | [Server identity](#server-identity) | `server` | 9 |
+/// | [Release notifications](#release-notifications) | `watch` | 10 |
+/// | [Fencing tokens](#fencing-tokens) | `can_fence`, `acquire_fenced`, `raise` | 11 |
+/// | [Restart guard](#restart-guard) | `uptime` | 12 |
+/// | [Notes](#notes) | `can_annotate`, `annotate`, `inspect` | 13 |
+/// | [Shared locks](#shared-locks) | `can_share`, `hold_back` | 14 |
+/// | [Shortening a TTL](#shortening-a-ttl) | `can_shorten`, `shorten` | 15 |
+/// | [Transferring a lock](#transferring-a-lock) | `replace` | 2 to 4 |
+/// | [Inspecting keys](#inspecting-keys) | `inspect` | none |
+/// | [Connection details](#connection-details) | `name`, `has_connected`, `timed_out` | none |
+///
+/// ## Server identity
+///
+/// Implement [`server`](Self::server) so that the lock manager can tell when two nodes lead to the same
+/// server. Without it, that server votes twice, and a majority of the nodes may be only a minority of the
+/// servers.
+///
+/// ### Clause 9: one identity
+///
+/// Once a server has granted a request, the backend must report the same [`id`](ServerInfo::id) for it over
+/// every connection. Different servers must have different IDs. A backend that cannot determine the ID must
+/// always report `None`.
+///
+/// ## Release notifications
+///
+/// Implement [`watch`](Self::watch) so that a waiting client can retry as soon as a lock is released. Without
+/// it, the client retries only when its retry delay ends.
+///
+/// ### Clause 10: a watch waits, and misses nothing
+///
+/// A watch must complete if its keys are free, or if they become free after its first poll and stay free. It
+/// does not matter whether the keys expired or which client deleted them. While the keys are held, watches
+/// must not keep completing, because the waiting client would then run in a busy loop. Only an
+/// [eager](Watch::eager) watch may complete each time a held key changes.
+///
+/// ## Fencing tokens
+///
+/// A fencing token is a number that increases with each holder of a lock, so that a data store can reject
+/// late writes. To support [`fenced`](crate::LockRequest::fenced) locks, implement
+/// [`acquire_fenced`](Self::acquire_fenced) and [`raise`](Self::raise), and return `true` from
+/// [`can_fence`](Self::can_fence).
+///
+/// ### Clause 11: counters only grow
+///
+/// The node keeps a counter for each resource, with a value from 1 to `2^53 - 1`. The counter must outlive
+/// the resource's key. Only `acquire_fenced` and `raise` may change a counter, as their documentation
+/// describes. They must update the counters and the keys in one atomic step.
+///
+/// ## Restart guard
+///
+/// A server that restarts may forget its locks and grant them a second time. With
+/// [`max_ttl`](crate::RedlockBuilder::max_ttl), the lock manager does not let such a server vote on new locks
+/// until the forgotten locks have expired. Implement [`uptime`](Self::uptime) to support this guard.
+///
+/// ### Clause 12: an uptime is never too long
+///
+/// After a server has granted a request, `uptime` must not exceed the time for which that server has been
+/// running. Any event that may have lost keys counts as a restart, and resets the uptime to zero.
+///
+/// ## Notes
+///
+/// A [`Note`](crate::Note) tells other clients and operators who holds a lock. To support notes, implement
+/// [`annotate`](Self::annotate), return the notes from [`inspect`](Self::inspect), and return `true` from
+/// [`can_annotate`](Self::can_annotate).
+///
+/// ### Clause 13: a note changes no lock
+///
+/// Writing or removing a note must not change a lock's keys, and no other request may depend on a note.
+/// `inspect` must show a note only while the token that wrote it holds the key. The note must expire when the
+/// key does.
+///
+/// ## Shared locks
+///
+/// [`shared`](crate::LockRequest::shared) turns a lock into a read-write lock, which admits either many
+/// readers or one writer. To support it, honour the `shared` field of every request that has one, implement
+/// [`hold_back`](Self::hold_back), and return `true` from [`can_share`](Self::can_share).
+///
+/// ### Clause 14: readers keep writers out, and no other reader
+///
+/// Any number of tokens may hold a key together if all of their requests are `shared`. Each of these readers
+/// has its own TTL. While at least one reader remains, the key must appear held to every request that is not
+/// `shared`, whichever client sends it. The other clauses apply to each reader just as they apply to an
+/// exclusive holder.
+///
+/// ## Shortening a TTL
+///
+/// If a lock is released before its [`min_hold`](crate::LockRequest::min_hold) has passed, its keys should
+/// expire when that minimum ends. To support this, implement [`shorten`](Self::shorten) and return `true`
+/// from [`can_shorten`](Self::can_shorten). Unless every node supports it, the keys remain until their TTL
+/// expires.
+///
+/// ### Clause 15: shortening is never early
+///
+/// `shorten` must make each key that holds the token expire `ttl` from now, and no sooner. It must not change
+/// a key that would expire sooner anyway, or a key that holds another token. For a shared lock, it must
+/// affect only the reader with that token.
+///
+/// ## Transferring a lock
+///
+/// Implement [`replace`](Self::replace) so that [`Redlock::from_parts`](crate::Redlock::from_parts) can take
+/// over a lock, for example from another process. This ability has no clause of its own, but three of the
+/// required clauses apply to it:
+///
+/// * Clause 2: `replace` must atomically change either all of the keys or none.
+/// * Clause 3: repeating a `replace` with the same new token must succeed.
+/// * Clause 4: every `replace`, including a repeated one, must make each key live for at least `ttl` from
+///   now. It must never make a key expire sooner.
+///
+/// ## Inspecting keys
+///
+/// Implement [`inspect`](Self::inspect) so that [`Redlock::inspect`](crate::Redlock::inspect) can report who
+/// holds a lock. The lock manager also uses it to decide whether to retry after a failed attempt.
+///
+/// ## Connection details
+///
+/// [`name`](Self::name) identifies the node in errors, and [`timed_out`](Self::timed_out) can explain a
+/// timeout. [`has_connected`](Self::has_connected) lets the lock manager allow extra time for the first
+/// connection.
 ///
 /// # Wrapping another backend
 ///
@@ -88,36 +242,51 @@ pub use self::requests::{
 ///
 /// # Queues and pools
 ///
-/// The first poll of a request puts its command into the one queue of its node:
+/// To preserve the order that clause 5 requires, give each node a single queue, and add each command to it
+/// when the request is first polled. Three situations need care:
 ///
-/// * **A pool** (bb8, deadpool) has several connections, between which a release overtakes its acquire now
-///   and then. Take one connection out of it, and keep it until it breaks.
-/// * **A queue of your own** leaves out what was given up while it waited (`oneshot::Sender::is_closed`).
-///   When it makes a new connection, nothing that was sent over the old one is sent again.
-/// * **On tokio**, a task that has used up its budget finds a channel or a mutex pending, although it may
-///   have room, and is not in its line yet. Queue with a call that does not wait (`UnboundedSender::send`),
-///   or wrap the waiting in `tokio::task::unconstrained`.
-///
-/// The conformance suite (the module `conformance`, behind the feature of this name) checks the contract.
+/// * **Connection pools**, such as bb8 and deadpool, spread requests over several connections, so a release
+///   occasionally overtakes its acquire. Take one connection from the pool and keep it until it breaks.
+/// * **A custom queue** must skip requests that were dropped while they were queued, which you can detect
+///   with `oneshot::Sender::is_closed`. After reconnecting, it must not resend anything that it sent over the
+///   old connection.
+/// * **On tokio**, a channel or a mutex returns `Pending` to a task that has used up its cooperative
+///   scheduling budget, even if there is room. The task has not joined the wait queue at that point, so a
+///   later request can overtake it. Use a call that never waits, such as `UnboundedSender::send`, or wrap the
+///   wait in `tokio::task::unconstrained`.
 #[async_trait]
 pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
-    /// Stores the token at every resource's key, unless one of them holds another token.
+    /// Stores the token in every resource's key, unless one of the keys holds another token.
+    ///
+    /// Returns [`AcquireReply::Granted`] if all of the keys now hold the token. Otherwise the node changes
+    /// nothing and returns [`AcquireReply::Refused`], or [`AcquireReply::HeldBy`] if the request
+    /// [allows that](Acquire::names_holder).
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError>;
 
-    /// Lets every resource's key live for `ttl` from now, if all of them hold the token.
+    /// Makes every resource's key live for at least `ttl` from now, if all of the keys hold the token.
+    ///
+    /// Returns [`AcquireReply::Granted`] in that case. If a key is missing or holds another token, the node
+    /// changes nothing and returns [`AcquireReply::Refused`].
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError>;
 
-    /// Removes every resource's key that holds the token.
+    /// Deletes every resource's key that holds the token.
+    ///
+    /// Returns [`ReleaseReply::Removed`] if all of the keys held the token, and [`ReleaseReply::NotHeld`]
+    /// otherwise.
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError>;
 
-    /// Replaces the old token with a new one at every resource's key, if all of them hold one of the two. The
-    /// keys then live for at least `ttl` from now; one that lives longer keeps its expiry.
+    /// Replaces the old token with the new token in every resource's key.
     ///
-    /// [`Redlock::from_parts`](crate::Redlock::from_parts) takes over a lock with it. The client that
-    /// replaces the token on a majority has the lock alone, and requests under way for the old token have no
-    /// effect any more. Idempotent in the new token, all or nothing.
+    /// [`Redlock::from_parts`](crate::Redlock::from_parts) uses this request to take over a lock. The client
+    /// that replaces the token on a majority of the nodes becomes the only holder. Requests for the old token
+    /// that are still in flight then have no effect.
     ///
-    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
+    /// The node grants the request only if every key holds either the old token or the new one, so repeating
+    /// it is safe. The keys then live for at least `ttl` from now, and a key that would live longer keeps its
+    /// expiry time. If the node refuses the request, it changes nothing.
+    ///
+    /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
+    /// [Transferring a lock](LockBackend#transferring-a-lock).
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
         let _ = request;
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend cannot take over locks"))
@@ -132,155 +301,201 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     ///
     /// The lock manager sends this request when a lock is released before its
     /// [`min_hold`](crate::LockRequest::min_hold) has passed, so that the keys expire when the minimum ends.
-    /// Unless every node supports it, the keys remain until their TTL expires instead.
     ///
     /// The reply is [`AcquireReply::Granted`] if all keys held the token, and [`AcquireReply::Refused`]
     /// otherwise. The keys that held the token are shortened in either case.
     ///
-    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
+    /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
+    /// [Shortening a TTL](LockBackend#shortening-a-ttl).
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
         let _ = request;
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend cannot shorten the TTL of a key"))
     }
 
-    /// Whether the node has counters for fencing tokens: [`acquire_fenced`](Self::acquire_fenced) and
-    /// [`raise`](Self::raise). The default is `false`.
+    /// Returns whether the node supports fencing tokens. The default is `false`.
+    ///
+    /// Return `true` only if you implement both [`acquire_fenced`](Self::acquire_fenced) and
+    /// [`raise`](Self::raise).
     fn can_fence(&self) -> bool {
         false
     }
 
-    /// As [`acquire`](Self::acquire), and counts the grant. When a key was free, every resource's counter
-    /// becomes `max(highest + 1, proposal)`, where `highest` is the highest of them (0 for one that is not
-    /// there). When all keys already hold the token, the counters stay. The reply is the highest counter.
+    /// Stores the token in every resource's key, and advances the resources' fencing counters.
     ///
-    /// The node limits the proposal to its own wall clock and one second more, in microseconds since 1970, so
-    /// that one client whose clock is ahead does not use up the numbers. No number ever exceeds 2^53 - 1: a
-    /// grant that would need a higher one is [`BackendErrorKind::Rejected`], and changes nothing.
+    /// The node treats the keys just as [`acquire`](Self::acquire) does. If it grants the request and at
+    /// least one key was free, it sets every resource's counter to `max(highest + 1, proposal)`. Here
+    /// `highest` is the highest of those counters, and a missing counter counts as 0. If all of the keys
+    /// already hold the token, the counters do not change, unless none of them exists. The node then sets
+    /// them as for a new grant. In every case the reply contains the highest counter.
     ///
-    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
+    /// The node caps the proposal at its own wall clock plus one second, in microseconds since 1970. This
+    /// prevents a client whose clock is far ahead from using up the available numbers. If a grant would need
+    /// a number above `2^53 - 1`, the node changes nothing and returns [`BackendErrorKind::Rejected`].
+    ///
+    /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
+    /// [Fencing tokens](LockBackend#fencing-tokens).
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
         let _ = request;
-        Err(BackendError::new(BackendErrorKind::Rejected, "this backend has no fencing tokens"))
+        Err(BackendError::new(BackendErrorKind::Rejected, "this backend does not support fencing tokens"))
     }
 
-    /// Sets every resource's counter that is lower than `fence` to it, if all of their keys hold the token;
-    /// with a TTL, it extends them, too, as [`extend`](Self::extend) does. A counter that is higher stays.
-    /// The reply is the highest counter: when that is `fence`, all of them are.
+    /// Raises every resource's fencing counter to at least `fence`, if all of the keys hold the token.
     ///
-    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
+    /// A counter that is already higher does not change. The reply contains the highest counter, so a reply
+    /// of `fence` means that every counter equals `fence`. If the request has a TTL, the node also extends
+    /// the keys, just as [`extend`](Self::extend) does.
+    ///
+    /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
+    /// [Fencing tokens](LockBackend#fencing-tokens).
     async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
         let _ = request;
-        Err(BackendError::new(BackendErrorKind::Rejected, "this backend has no fencing tokens"))
+        Err(BackendError::new(BackendErrorKind::Rejected, "this backend does not support fencing tokens"))
     }
 
-    /// Whether the node serves requests for readers: those with `shared` set, and
-    /// [`hold_back`](Self::hold_back). Without this ability, it is never asked. The default is `false`.
+    /// Returns whether the node supports shared locks. The default is `false`.
+    ///
+    /// If this returns `false`, the lock manager never calls [`hold_back`](Self::hold_back) on the node, and
+    /// never sends it a request that has `shared` set.
     fn can_share(&self) -> bool {
         false
     }
 
-    /// Refuses new readers of every resource that has readers now, until the TTL has passed, so that a
-    /// client that waits for all of them to leave gets its turn. Readers that are there stay, and nobody
-    /// else is kept out. Of several requests, the one that ends last counts.
+    /// Refuses new readers for `ttl`, so that a waiting writer does not starve.
     ///
-    /// It is sent in the background, once, and its result is ignored.
+    /// The request affects only resources that currently have readers. Those readers keep their locks, and
+    /// writers are not blocked. If several requests cover the same resource, the one that ends last applies.
+    /// A request with a zero [`ttl`](HoldBack::ttl) admits new readers again.
     ///
-    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
+    /// The lock manager sends this request in the background, does not retry it, and ignores the result.
+    ///
+    /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
+    /// [Shared locks](LockBackend#shared-locks).
     async fn hold_back(&self, request: HoldBack<'_>) -> Result<(), BackendError> {
         let _ = request;
-        Err(BackendError::new(BackendErrorKind::Rejected, "this backend has no shared locks"))
+        Err(BackendError::new(BackendErrorKind::Rejected, "this backend does not support shared locks"))
     }
 
-    /// Whether the node can store a note beside a key: [`annotate`](Self::annotate), and
-    /// [`inspect`](Self::inspect) with the notes. The default is `false`.
+    /// Returns whether the node can store a note next to a key. The default is `false`.
+    ///
+    /// Return `true` only if you implement [`annotate`](Self::annotate), and [`inspect`](Self::inspect)
+    /// returns the notes.
     fn can_annotate(&self) -> bool {
         false
     }
 
-    /// Stores the note beside every resource's key that holds the token, in place of an earlier one, until
-    /// the key expires. Without a text, it removes the notes of the token, whatever the keys hold by now.
+    /// Stores or removes the note that describes a lock's holder.
     ///
-    /// It is for people, so the lock manager sends it in the background, once, and ignores its result. A
-    /// note may be lost at any time.
+    /// If the request has a note, the node stores it next to every key that holds the token. The note
+    /// replaces any earlier note, and expires with the key. If the request has no note, the node removes the
+    /// notes that this token wrote, even if the keys no longer hold the token.
     ///
-    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
+    /// Notes are only informational, and may be lost at any time. The lock manager therefore sends this
+    /// request in the background, does not retry it, and ignores the result.
+    ///
+    /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
+    /// [Notes](LockBackend#notes).
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
         let _ = request;
-        Err(BackendError::new(BackendErrorKind::Rejected, "this backend has no notes"))
+        Err(BackendError::new(BackendErrorKind::Rejected, "this backend does not support notes"))
     }
 
-    /// Returns what is stored at each resource's key, in their order, and changes nothing; with
-    /// [`notes`](Inspect::notes), also the note of its holder. The reply is old when it arrives, so nothing
-    /// may rest on it: a lock manager decides by it whether to try again, after a refusal without a majority.
+    /// Returns the state of each resource's key, in the order of the resources, without changing anything.
     ///
-    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`].
+    /// If [`Inspect::notes`] is set, the reply also includes each holder's note.
+    ///
+    /// The reply may be out of date by the time it arrives, so mutual exclusion must never depend on it. The
+    /// lock manager uses it only as a hint, for example to decide whether to retry after an attempt that did
+    /// not reach a quorum.
+    ///
+    /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
+    /// [Inspecting keys](LockBackend#inspecting-keys).
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
         let _ = request;
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend cannot inspect keys"))
     }
 
-    /// Waits until all of the keys may be free at one time: at once if they are, else until they have been
-    /// released, have expired or have been removed, by anybody. A client whose acquire was refused waits with
-    /// it for a good time to try again. A [reader](Watch::shared) waits until no new readers are
-    /// [held back](Self::hold_back) at any of the keys.
+    /// Waits until all of the keys may be free at the same time.
     ///
-    /// It changes nothing, and no other request waits for it. It may complete too early, or after somebody
-    /// else has the keys again. When the connection is lost, so that it may miss something, it ends with an
-    /// error, as it does at its timeout. Dropping the future ends it, too.
+    /// A client whose acquire was refused calls this to learn when to retry. The watch completes immediately
+    /// if the keys are free. Otherwise it completes once they have been released, have expired or have been
+    /// deleted by any client. A [reader's watch](Watch::shared) instead waits until none of the keys
+    /// [holds back](Self::hold_back) new readers.
     ///
-    /// This ability is optional. The default returns [`BackendErrorKind::Rejected`], and so does a backend
-    /// whose server does not let it watch; then a client tries again after its delay.
+    /// Completion is only a hint. A watch may complete too early, or after another client has acquired the
+    /// keys. It must not change anything, and it must not delay other requests.
+    ///
+    /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
+    /// [Release notifications](LockBackend#release-notifications).
+    ///
+    /// # Errors
+    ///
+    /// The watch must fail at its timeout. It must also fail if the connection is lost, because it could then
+    /// miss a release. Return [`BackendErrorKind::Rejected`] if the server does not allow watching. The
+    /// client then retries when its retry delay ends.
+    ///
+    /// # Cancellation
+    ///
+    /// Dropping the future ends the watch.
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
         let _ = request;
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend cannot watch keys"))
     }
 
-    /// The error of a request that its caller has dropped at the timeout. The default is
-    /// [`BackendError::timed_out`]. A backend that knows more can add it, for example why it has no
-    /// connection.
+    /// Returns the error to report for a request that the caller dropped at its timeout.
+    ///
+    /// The default is [`BackendError::timed_out`]. Override it to add what your backend knows, such as why it
+    /// has no connection.
     fn timed_out(&self, timeout: Duration) -> BackendError {
         BackendError::timed_out(timeout)
     }
 
-    /// Whether there has been a connection to the node. While too few nodes have had one, calls that lock
-    /// give them four times the usual time, as the first request of a process also connects and logs in. The
-    /// default is `true`.
+    /// Returns whether the backend has ever connected to its server. The default is `true`.
+    ///
+    /// A process's first request is slower than the others, because it also has to connect and authenticate.
+    /// Until a quorum of the nodes has connected, calls that acquire a lock therefore allow up to four times
+    /// the usual timeout.
     fn has_connected(&self) -> bool {
         true
     }
 
-    /// The node's name in errors, for example its address, without credentials. Two nodes of one lock manager
-    /// may not have the same name. The default is `None`: errors then show the node's position.
+    /// Returns the name that identifies this node in errors, such as its address.
+    ///
+    /// The name must not contain credentials, and each node of a lock manager must have a different name. The
+    /// default is `None`, in which case errors show the node's position in the list.
     fn name(&self) -> Option<&str> {
         None
     }
 
-    /// What the server of the last reply reveals about itself. With its [`id`](ServerInfo::id), one server
-    /// behind two nodes has one vote in a round. Otherwise a majority of nodes could be a minority of
-    /// servers.
+    /// Returns information about the server that sent the latest reply.
     ///
-    /// The lock manager reads it right after a reply that grants, so it has to be known by then. A backend
-    /// that wraps another one forwards it. The default is `None`, for a backend that does not know it, or a
-    /// node that is not one server: the node then always has a vote of its own.
+    /// The lock manager uses the server's [`id`](ServerInfo::id) to give each server only one vote per
+    /// attempt, even if two nodes lead to it. It calls this method immediately after a reply that grants a
+    /// request, so the information must be available by then. A backend that wraps another backend must
+    /// forward this method.
+    ///
+    /// Return `None`, the default, if the backend knows nothing about its server, or if the node consists of
+    /// several servers. The node then always counts as a separate server. See
+    /// [Server identity](LockBackend#server-identity).
     fn server(&self) -> Option<Arc<ServerInfo>> {
         None
     }
 
-    /// How long the server of the last reply has been running at least, by now. One that restarted may have
-    /// forgotten locks, so with [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl) it has no vote at
-    /// first.
+    /// Returns a lower bound on how long the server that sent the latest reply has been running by now.
     ///
-    /// The lock manager reads it right after a reply that grants, if it was built with `max_ttl`. A backend
-    /// that wraps another one forwards it. A node that never forgets a key until its TTL ends may return
-    /// [`Duration::MAX`].
+    /// A lock manager with [`max_ttl`](crate::RedlockBuilder::max_ttl) calls this method immediately after a
+    /// reply that grants a request. It ignores the vote of a server that started recently, because that
+    /// server may have forgotten locks. See [Restart guard](LockBackend#restart-guard).
+    ///
+    /// A node that never loses a key before its TTL expires may return [`Duration::MAX`]. A backend that
+    /// wraps another backend must forward this method.
     ///
     /// # Errors
     ///
-    /// [`Transient`](BackendErrorKind::Transient) if it is not known yet.
-    /// [`Rejected`](BackendErrorKind::Rejected), with what to do about it, if it will never be known; that is
-    /// the default.
+    /// * Return [`Transient`](BackendErrorKind::Transient) if the uptime is not known yet.
+    /// * Return [`Rejected`](BackendErrorKind::Rejected) if the uptime will never be known, with a message
+    ///   that tells the user what to do. The default returns this error.
     fn uptime(&self) -> Result<Duration, BackendError> {
-        let message = "this backend cannot tell how long its server has been running: use another one";
+        let message = "this backend cannot report its server's uptime; use a backend that can";
         Err(BackendError::new(BackendErrorKind::Rejected, message))
     }
 }
@@ -385,16 +600,22 @@ impl<B: LockBackend + ?Sized> LockBackend for Box<B> {
     }
 }
 
-/// The reply of a node to [`LockBackend::acquire`], [`LockBackend::extend`] and [`LockBackend::replace`].
+/// A node's reply to [`LockBackend::acquire`], [`LockBackend::extend`], [`LockBackend::replace`] or
+/// [`LockBackend::shorten`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum AcquireReply {
-    /// Every key holds the token, for the TTL.
+    /// The node granted the request, and every key holds the token.
     Granted,
-    /// Nothing was changed: a key holds another token, or, for `extend` and `replace`, none.
+    /// The node refused the request, because a key holds another token.
+    ///
+    /// Requests other than `acquire` are also refused if a key is missing. A refused request changes nothing,
+    /// except that `shorten` still shortens the keys that hold the token.
     Refused,
-    /// As [`Refused`](Self::Refused), and by whom: the reply to an `acquire` that
-    /// [asks for it](Acquire::names_holder).
+    /// The node refused an `acquire` and changed nothing, because this holder has one of the keys.
+    ///
+    /// A backend may return this instead of [`Refused`](Self::Refused) only if the request has
+    /// [`names_holder`](Acquire::names_holder) set.
     HeldBy(HolderPrefix),
 }
 
@@ -405,34 +626,42 @@ impl AcquireReply {
     }
 }
 
-/// The reply of a node to [`LockBackend::acquire_fenced`] and [`LockBackend::raise`].
+/// A node's reply to [`LockBackend::acquire_fenced`] or [`LockBackend::raise`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FencedReply {
-    /// Every key holds the token.
+    /// The node granted the request, and every key holds the token.
     Granted {
-        /// The highest counter of the resources.
+        /// The highest of the resources' fencing counters after the request.
         counter: NonZeroU64,
     },
-    /// Nothing was changed: a key holds another token, or, for `raise`, none.
+    /// The node refused the request and changed nothing, because a key holds another token.
+    ///
+    /// `raise` is also refused if a key is missing.
     Refused,
-    /// As [`AcquireReply::HeldBy`].
+    /// The node refused an `acquire_fenced` and changed nothing, because this holder has one of the keys.
+    ///
+    /// A backend may return this instead of [`Refused`](Self::Refused) only if the request has
+    /// [`names_holder`](AcquireFenced::names_holder) set.
     HeldBy(HolderPrefix),
 }
 
-/// The reply of a node to [`LockBackend::release`].
+/// A node's reply to [`LockBackend::release`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ReleaseReply {
-    /// Every key held the token, and was removed.
+    /// Every key held the token, and the node deleted them all.
     Removed,
-    /// One or more of the keys did not hold the token; those that did were removed.
+    /// At least one key did not hold the token. The node still deleted the keys that did.
     NotHeld,
 }
 
-/// Why a node did not serve a request.
+/// The error that a backend returns when a request to its node fails.
 ///
-/// Its text is one line that a person can act on. It does not repeat the text of the source.
+/// The error has a [kind](BackendErrorKind), which tells the lock manager how to react, and a message for the
+/// user. Keep the message to one line that the user can act on, and do not repeat the text of the
+/// [source](Self::with_source). A node that refuses a lock because it is held returns
+/// [`AcquireReply::Refused`], not an error.
 #[derive(Clone)]
 pub struct BackendError {
     kind: BackendErrorKind,
@@ -449,7 +678,18 @@ struct Cause {
 }
 
 impl BackendError {
-    /// An error of a kind, with a message for people.
+    /// Creates an error with the given kind and message.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::node::{BackendError, BackendErrorKind};
+    ///
+    /// let error = BackendError::new(BackendErrorKind::Transient, "the server is loading its data");
+    /// assert_eq!(error.kind(), BackendErrorKind::Transient);
+    /// assert_eq!(error.message(), "the server is loading its data");
+    /// assert_eq!(error.to_string(), "transient: the server is loading its data");
+    /// ```
     pub fn new(kind: BackendErrorKind, message: impl Into<String>) -> Self {
         Self {
             kind,
@@ -462,22 +702,44 @@ impl BackendError {
         }
     }
 
-    /// Adds the error that caused this one. The message should then add to it, not repeat it.
+    /// Attaches the underlying error, such as the one that your client library returned.
+    ///
+    /// The message should add context to the source instead of repeating it.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::node::{BackendError, BackendErrorKind};
+    ///
+    /// fn write_failed(cause: std::io::Error) -> BackendError {
+    ///     BackendError::new(BackendErrorKind::Indeterminate, "cannot send the request").with_source(cause)
+    /// }
+    /// ```
     #[must_use]
     pub fn with_source(mut self, source: impl StdError + Send + Sync + 'static) -> Self {
         self.cause.source = Some(Arc::new(source));
         self
     }
 
-    /// Says that the connection ended before the reply came. A server or a load balancer may have closed it
-    /// while it was idle, so a lock manager sends the request once more, which has the same token.
+    /// Marks the error as caused by a connection that closed before the reply arrived.
+    ///
+    /// Servers and load balancers close idle connections, so a new connection often succeeds. After such an
+    /// error, the lock manager normally sends the request one more time, with the same token.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::node::{BackendError, BackendErrorKind};
+    ///
+    /// let error = BackendError::new(BackendErrorKind::Indeterminate, "connection closed").disconnected();
+    /// ```
     #[must_use]
     pub fn disconnected(mut self) -> Self {
         self.cause.is_disconnected = true;
         self
     }
 
-    /// Says that the node has not executed the request: it never left, or was denied as a whole.
+    /// Marks the request as certainly not executed, because it was never sent or the server denied all of it.
     #[doc(hidden)] // It is public only for the adapters.
     #[must_use]
     pub fn unsent(mut self) -> Self {
@@ -499,11 +761,25 @@ impl BackendError {
         self.cause.is_disconnected
     }
 
-    /// The error with its text cut where it repeats the token: to its [prefix](Token::prefix), as `Debug`
-    /// shows it. Some servers and proxies repeat the request in their error.
+    /// Shortens every occurrence of `token` in the error's text to the token's [prefix](Token::prefix).
     ///
-    /// A lock manager does this with the errors of its nodes. Call it in code that shows an error before
-    /// that, such as a backend that wraps another.
+    /// Some servers and proxies quote the request in their error messages, which would leak the token into
+    /// logs. The lock manager redacts the errors that it receives. Call this method yourself if you log an
+    /// error before the manager sees it, for example in a backend that wraps another backend.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::node::{Acquire, AcquireReply, BackendError, LockBackend};
+    ///
+    /// async fn logged(node: &dyn LockBackend, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    ///     let reply = node.acquire(request).await.map_err(|error| error.redact(request.token));
+    ///     if let Err(error) = &reply {
+    ///         eprintln!("acquire failed: {error}");
+    ///     }
+    ///     reply
+    /// }
+    /// ```
     #[must_use]
     pub fn redact(mut self, token: &Token) -> Self {
         self.cut_out(token);
@@ -527,7 +803,9 @@ impl BackendError {
         }
     }
 
-    /// The node did not reply within `timeout`.
+    /// Creates the error for a node that did not reply within `timeout`.
+    ///
+    /// Its kind is [`BackendErrorKind::Indeterminate`], because the request may still have taken effect.
     #[must_use]
     pub fn timed_out(timeout: Duration) -> Self {
         // In whole milliseconds: the rest until a deadline has too many digits to read.
@@ -539,13 +817,13 @@ impl BackendError {
         Self::new(BackendErrorKind::Indeterminate, format!("the request panicked: {}", panic_text(panic)))
     }
 
-    /// The kind of the error.
+    /// Returns the error's kind, which says whether the request may have run and whether a retry can help.
     #[must_use]
     pub fn kind(&self) -> BackendErrorKind {
         self.kind
     }
 
-    /// The message, without the kind.
+    /// Returns the error's message, without the kind that `Display` puts before it.
     #[must_use]
     pub fn message(&self) -> &str {
         &self.cause.message
@@ -575,20 +853,26 @@ impl StdError for BackendError {
 #[error("{0}")]
 struct Redacted(String);
 
-/// What is known about a request that failed.
+/// Says whether a failed request may have taken effect, and whether retrying it can help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum BackendErrorKind {
-    /// The outcome is unknown: the connection was refused or reset or timed out, or the reply cannot be read
-    /// or has no known meaning. It counts as a "no" for the vote, and as "maybe held" for the clean-up. The
-    /// request is retried.
+    /// The request may or may not have taken effect.
+    ///
+    /// Use this kind if the connection was refused, was reset or timed out, or if the reply cannot be read or
+    /// understood. The lock manager does not count the node's vote, but assumes that the node may hold the
+    /// keys when it cleans up. The call can be retried.
     Indeterminate,
-    /// The node replied that it cannot serve the request now, and wrote nothing: it is loading its data, a
-    /// read-only replica, out of memory, or busy. It may heal, so the request is retried.
+    /// The server replied that it cannot serve the request at the moment, and it changed nothing.
+    ///
+    /// For example, the server is loading its data, is a read-only replica, is out of memory, or is busy. The
+    /// server may recover, so the call can be retried.
     Transient,
-    /// The node refuses until its configuration or the request changes: missing or wrong credentials, no
-    /// permission, keys of different slots, a key of another type, or an unknown command. When so many nodes
-    /// reject that no quorum is left, the request fails at once.
+    /// The server will keep rejecting the request until its configuration or the request changes.
+    ///
+    /// Typical causes are missing or wrong credentials, a missing permission, keys in different Cluster
+    /// slots, a key of the wrong type, and an unknown command. If so many nodes reject a request that no
+    /// quorum is possible, the call fails immediately with [`Error::Rejected`](crate::Error::Rejected).
     Rejected,
 }
 

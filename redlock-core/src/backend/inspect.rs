@@ -1,4 +1,4 @@
-//! Reading keys, for people.
+//! The request that reads keys, and the types that describe their holders.
 
 use std::{fmt, time::Duration};
 
@@ -8,64 +8,80 @@ use crate::{
     token::{SHARED, Token},
 };
 
-/// A request for the state of keys.
+/// A request to read the state of keys, for [`LockBackend::inspect`](crate::LockBackend::inspect).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Inspect<'a> {
-    /// The keys.
+    /// The keys to read.
     pub resources: &'a Resources,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether to read the holders' notes, too. On a server, they are at keys of their own, which the user
-    /// has to be permitted to read. `new` sets it to false.
+    /// Whether to read the holders' notes as well.
+    ///
+    /// On a Redis server, notes are stored in separate keys, so the Redis user needs permission to read those
+    /// keys too.
     pub notes: bool,
 }
 
 impl<'a> Inspect<'a> {
-    /// A request with all of its fields.
+    /// Creates a request that reads the keys but not their notes.
     #[must_use]
     pub fn new(resources: &'a Resources, timeout: Duration) -> Self {
         Self { resources, timeout, notes: false }
     }
 
-    /// The same, which also reads the holders' notes.
+    /// Returns the request with `notes` set, so that it also reads the holders' notes.
     #[must_use]
     pub fn with_notes(self) -> Self {
         Self { notes: true, ..self }
     }
 }
 
-/// The state of a key on a node.
+/// The state of one key on one node: free, or held.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum KeyState {
-    /// Nothing.
+    /// The key does not exist, so no client holds it on this node.
     Free,
-    /// A value.
+    /// The key exists, which normally means that a client holds it on this node.
     #[non_exhaustive]
     Held {
-        /// The beginning of the value: the [prefix](Token::prefix) of a token.
+        /// The start of the key's value, which is normally the [prefix](Token::prefix) of the holder's token.
         holder: String,
-        /// The remaining TTL; `None` when the key never expires.
+        /// The key's remaining TTL, or `None` if the key never expires.
         remaining: Option<Duration>,
-        /// The [note](crate::Note) of this holder, if there is one and it was requested: a short text of
-        /// another client, of which what is not printable is escaped.
+        /// The holder's [note](crate::Note), if it has one and the request asked for notes.
+        ///
+        /// Another client may have written this text, so its unprintable characters are escaped.
         note: Option<String>,
     },
 }
 
 impl KeyState {
-    /// A key that holds `value`, of which as many bytes are kept as a token's [prefix](Token::prefix) has.
-    /// What is not printable ASCII is escaped.
+    /// Creates the state of a key that contains `value` and expires after `remaining`.
+    ///
+    /// The state keeps only the first [`Token::PREFIX_LEN`] bytes of the value, so it does not reveal the
+    /// whole token. Bytes that are not printable ASCII are escaped.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use redlock_core::node::KeyState;
+    ///
+    /// let state = KeyState::held(b"0123456789abcdef", Some(Duration::from_secs(5)));
+    /// assert!(matches!(state, KeyState::Held { holder, .. } if holder == "01234567"));
+    /// ```
     #[must_use]
     pub fn held(value: &[u8], remaining: Option<Duration>) -> Self {
         let start = &value[..value.len().min(Token::PREFIX_LEN)];
         Self::Held { holder: start.escape_ascii().to_string(), remaining, note: None }
     }
 
-    /// The same with the text of the holder's note, which is cut to a [note's
-    /// length](crate::Note::MAX_LEN), and of which what is not printable is escaped. A key that is free
-    /// stays so.
+    /// Adds the holder's note to the state of a held key.
+    ///
+    /// The text is truncated to [`Note::MAX_LEN`](crate::Note::MAX_LEN) bytes, and unprintable characters are
+    /// escaped. If the key is free, the state does not change.
     #[must_use]
     pub fn with_note(self, text: &[u8]) -> Self {
         match self {
@@ -77,13 +93,23 @@ impl KeyState {
     }
 }
 
-/// Who holds a key, by the beginning of its value: the [prefix](Token::prefix) of a token. `Display`
-/// escapes what is not printable ASCII.
+/// The first bytes of a key's value, which identify its holder without revealing the whole token.
+///
+/// For a lock, these bytes are the token's [prefix](Token::prefix). `Display` escapes any bytes that are not
+/// printable ASCII.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct HolderPrefix([u8; Token::PREFIX_LEN]);
 
 impl HolderPrefix {
-    /// Who holds a key with this value.
+    /// Returns the prefix that identifies the holder of a key that contains `value`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::node::HolderPrefix;
+    ///
+    /// assert_eq!(HolderPrefix::of(b"0123456789abcdef").to_string(), "01234567");
+    /// ```
     #[must_use]
     pub fn of(value: &[u8]) -> Self {
         let mut prefix = [0; Token::PREFIX_LEN];
@@ -91,7 +117,7 @@ impl HolderPrefix {
         Self(prefix)
     }
 
-    /// Whether it is the mark of readers, who [share](crate::LockRequest::shared) the key.
+    /// Returns whether the key is held by the readers of a [shared lock](crate::LockRequest::shared).
     #[must_use]
     pub fn is_shared(self) -> bool {
         self.0 == *SHARED.as_bytes()
@@ -105,13 +131,13 @@ impl fmt::Display for HolderPrefix {
     }
 }
 
-/// Who holds a resource, by the note beside its key.
+/// The holder of a resource, described by its token's prefix and its note.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Holder {
-    /// The [prefix](Token::prefix) of its token.
+    /// The [prefix](Token::prefix) of the holder's token, or `(shared)` if readers hold the resource.
     pub prefix: String,
-    /// Its [note](crate::Note), as [`KeyState::Held`] has it.
+    /// The holder's [note](crate::Note), with unprintable characters escaped.
     pub note: String,
 }
 
@@ -125,11 +151,13 @@ impl Holder {
     }
 }
 
-/// `01234567 (HOST pid 42: nightly report)`, and of readers the note only.
+/// Formats the holder as its prefix and note, for example `01234567 (HOST pid 42: nightly report)`.
+///
+/// If readers hold the resource, the text is `including` followed by the note of one reader.
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.prefix == SHARED {
-            return write!(f, "one of them {}", self.note);
+            return write!(f, "including {}", self.note);
         }
         write!(f, "{} ({})", self.prefix, self.note)
     }

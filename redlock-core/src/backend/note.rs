@@ -1,33 +1,50 @@
-//! The note that a lock may carry: who holds it, for people.
+//! The note that tells other clients and operators who holds a lock.
 
 use std::{env, fmt, process, sync::Arc};
 
 use crate::text::printable;
 
-/// A short text about the holder of a lock, which the nodes store beside its keys while the lock is held.
+/// A short text that tells other clients and operators who holds a lock.
 ///
-/// [`RedlockBuilder::note`](crate::RedlockBuilder::note) and
-/// [`LockRequest::note`](crate::LockRequest::note) take one. It is for people:
-/// [`LockBackend::inspect`](crate::LockBackend::inspect) and the error of a client that was refused show
-/// it, and nothing else depends on it. Whoever may read the keys of the nodes can read it, so it should
-/// contain nothing secret.
+/// Set a note for all locks with [`RedlockBuilder::note`](crate::RedlockBuilder::note), or for one lock with
+/// [`LockRequest::note`](crate::LockRequest::note). The servers store it next to the lock's keys while the
+/// lock is held. It appears in the error of a client that finds the lock held, and in the result of
+/// [`Redlock::inspect`](crate::Redlock::inspect).
+///
+/// # Examples
 ///
 /// ```
-/// use redlock_core::Note;
+/// use std::time::Duration;
+/// use redlock_core::node::Note;
 ///
-/// assert_eq!(Note::new("nightly report").as_str(), "nightly report");
-/// // HOST pid PID: TEXT
-/// assert!(Note::of_process("nightly report").as_str().ends_with(": nightly report"));
+/// # async fn example(redlock: redlock_core::Redlock) -> Result<(), redlock_core::Error> {
+/// let note = Note::of_process("nightly report");
+/// let lock = redlock.lock("report", Duration::from_secs(10)).note(note).await?;
+/// # Ok(())
+/// # }
 /// ```
+///
+/// A note is only informational, and locking never depends on it. Do not put secrets in a note, because any
+/// client that can read the servers' keys can read it.
 #[derive(Clone, PartialEq, Eq, Hash)]
 // Thin, as each lock has room for one.
 pub struct Note(Arc<String>);
 
 impl Note {
-    /// The longest note, in bytes of UTF-8.
+    /// The maximum length of a note, in bytes of UTF-8.
     pub const MAX_LEN: usize = 256;
 
-    /// A note with this text, and nothing else. What exceeds [`MAX_LEN`](Self::MAX_LEN) is cut off.
+    /// Creates a note that contains only `text`.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::node::Note;
+    ///
+    /// assert_eq!(Note::new("nightly report").as_str(), "nightly report");
+    /// ```
+    ///
+    /// A text longer than [`MAX_LEN`](Self::MAX_LEN) bytes is truncated at a character boundary.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         let mut text = text.into();
@@ -36,18 +53,29 @@ impl Note {
         Self(Arc::new(text))
     }
 
-    /// A note with the host name and the ID of this process before the text: `HOST pid PID: TEXT`, and
-    /// `HOST pid PID` for an empty one.
+    /// Creates a note that identifies this process, in the form `HOST pid PID: TEXT`.
     ///
-    /// The host name is the kernel's on Linux and Android, and elsewhere the environment variable
-    /// `HOSTNAME` or `COMPUTERNAME`. It is left out when there is none: [`Note::new`] takes one of your
-    /// own.
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::node::Note;
+    ///
+    /// // For example, "build-3 pid 42: nightly report".
+    /// let note = Note::of_process("nightly report");
+    /// assert!(note.as_str().ends_with(": nightly report"));
+    /// ```
+    ///
+    /// If `text` is empty, the note is just `HOST pid PID`.
+    ///
+    /// On Linux and Android, the host name comes from the kernel. On other systems, or if that fails, it
+    /// comes from the environment variable `HOSTNAME` or `COMPUTERNAME`. If no host name is available, the
+    /// note omits it. To supply a host name yourself, use [`Note::new`].
     #[must_use]
     pub fn of_process(text: impl AsRef<str>) -> Self {
         Self::new(described(host().as_deref(), process::id(), text.as_ref()))
     }
 
-    /// The text.
+    /// Returns the note's text. Unlike `Display`, this does not escape unprintable characters.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -66,14 +94,14 @@ impl fmt::Debug for Note {
     }
 }
 
-/// As [`Note::new`].
+/// Creates a note with [`Note::new`], which truncates a long text.
 impl From<&str> for Note {
     fn from(text: &str) -> Self {
         Self::new(text)
     }
 }
 
-/// As [`Note::new`].
+/// Creates a note with [`Note::new`], which truncates a long text.
 impl From<String> for Note {
     fn from(text: String) -> Self {
         Self::new(text)

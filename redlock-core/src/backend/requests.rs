@@ -1,38 +1,61 @@
-//! The requests to one node.
+//! The requests that the lock manager sends to a node.
 
 use std::{num::NonZeroU64, time::Duration};
 
 use crate::{resources::Resources, token::Token};
 
-/// A request to store a token at keys.
+/// A request to store a lock's token in its keys, for [`LockBackend::acquire`](crate::LockBackend::acquire).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Acquire<'a> {
-    /// The keys.
+    /// The keys to lock, one for each resource.
     pub resources: &'a Resources,
-    /// The value to store.
+    /// The token to store in each key.
     pub token: &'a Token,
-    /// How long the keys live; whole milliseconds, at least 1 ms, at most [`MAX_TTL`](crate::MAX_TTL).
+    /// How long the keys live. This is a whole number of milliseconds, from 1 ms to
+    /// [`MAX_TTL`](crate::MAX_TTL).
     pub ttl: Duration,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. A lock manager does, with one timer for all of
-    /// its nodes. `new` sets it to false.
+    /// Whether the caller drops the request's future at the timeout.
+    ///
+    /// The lock manager does so, because it uses one timer for all of its nodes. If dropping the future ends
+    /// the request, the backend then needs no timer of its own.
     pub caller_enforces_timeout: bool,
-    /// Whether it is for a reader, which shares the keys with others: see
-    /// [`LockBackend::can_share`](crate::LockBackend::can_share). `new` sets it to false.
+    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
-    /// Whether a refusal may say who holds a key, as [`AcquireReply::HeldBy`](crate::AcquireReply::HeldBy).
-    /// A lock manager asks for it, since it spares it a question. Where readers hold one key and somebody
-    /// else another one, that is who counts. `new` sets it to false.
+    /// Whether the node may identify the holder when it refuses the request.
+    ///
+    /// If this is set, the backend may reply with [`AcquireReply::HeldBy`](crate::AcquireReply::HeldBy),
+    /// which saves the lock manager a separate request. If readers hold one of the keys and a writer holds
+    /// another, the reply should identify the writer.
     pub names_holder: bool,
-    /// Whether it puts back what the node has lost of a lock that is held. A reader need not wait for others
-    /// then, as a new one may have to. `new` sets it to false.
+    /// Whether the request restores keys that this node has lost, for a lock that the client still holds.
+    ///
+    /// A reader that restores its keys is not a new reader, so the node does not
+    /// [hold it back](crate::LockBackend::hold_back).
     pub again: bool,
 }
 
 impl<'a> Acquire<'a> {
-    /// A request with all of its fields.
+    /// Creates a request for an exclusive lock, with every `bool` field set to `false`.
+    ///
+    /// # Examples
+    ///
+    /// The lock manager creates the requests for you. Create one yourself to test a backend directly:
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use redlock_core::{Resources, node::{Acquire, AcquireReply, LockBackend}};
+    ///
+    /// # async fn example(node: &dyn LockBackend, token: redlock_core::Token)
+    /// # -> Result<(), redlock_core::node::BackendError> {
+    /// let resources = Resources::from("invoice:42");
+    /// let request = Acquire::new(&resources, &token, Duration::from_secs(10), Duration::from_millis(500));
+    /// assert_eq!(node.acquire(request).await?, AcquireReply::Granted);
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn new(resources: &'a Resources, token: &'a Token, ttl: Duration, timeout: Duration) -> Self {
         let (shared, names_holder, again) = (false, false, false);
@@ -40,28 +63,26 @@ impl<'a> Acquire<'a> {
     }
 }
 
-/// A request to let keys live longer.
+/// A request to make a lock's keys expire later, for [`LockBackend::extend`](crate::LockBackend::extend).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Extend<'a> {
-    /// The keys.
+    /// The keys to extend.
     pub resources: &'a Resources,
-    /// The value that they must hold.
+    /// The token that every key must hold.
     pub token: &'a Token,
-    /// How long the keys live from now, at least: whole milliseconds, as in [`Acquire::ttl`].
+    /// The minimum time for which the keys must live from now, with the same limits as [`Acquire::ttl`].
     pub ttl: Duration,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. A lock manager does, with one timer for all of
-    /// its nodes. `new` sets it to false.
+    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether it is for a reader, which shares the keys with others: see
-    /// [`LockBackend::can_share`](crate::LockBackend::can_share). `new` sets it to false.
+    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
 }
 
 impl<'a> Extend<'a> {
-    /// A request with all of its fields.
+    /// Creates a request for an exclusive lock, with `caller_enforces_timeout` set to `false`.
     #[must_use]
     pub fn new(resources: &'a Resources, token: &'a Token, ttl: Duration, timeout: Duration) -> Self {
         Self { resources, token, ttl, timeout, caller_enforces_timeout: false, shared: false }
@@ -78,11 +99,11 @@ pub struct Shorten<'a> {
     pub token: &'a Token,
     /// The longest time for which the keys may still live, in whole milliseconds as in [`Acquire::ttl`].
     pub ttl: Duration,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout, as in [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether the token belongs to a reader of a shared lock.
+    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
 }
 
@@ -94,56 +115,52 @@ impl<'a> Shorten<'a> {
     }
 }
 
-/// A request to remove keys.
+/// A request to delete a lock's keys, for [`LockBackend::release`](crate::LockBackend::release).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Release<'a> {
-    /// The keys.
+    /// The keys to delete.
     pub resources: &'a Resources,
-    /// The value that they must hold.
+    /// The token that a key must hold to be deleted.
     pub token: &'a Token,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. A lock manager does, with one timer for all of
-    /// its nodes. `new` sets it to false.
+    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether it is for a reader, which shares the keys with others: see
-    /// [`LockBackend::can_share`](crate::LockBackend::can_share). `new` sets it to false.
+    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
 }
 
 impl<'a> Release<'a> {
-    /// A request with all of its fields.
+    /// Creates a request for an exclusive lock, with `caller_enforces_timeout` set to `false`.
     #[must_use]
     pub fn new(resources: &'a Resources, token: &'a Token, timeout: Duration) -> Self {
         Self { resources, token, timeout, caller_enforces_timeout: false, shared: false }
     }
 }
 
-/// A request to replace an old token with a new one.
+/// A request to transfer a lock to a new token, for [`LockBackend::replace`](crate::LockBackend::replace).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Replace<'a> {
-    /// The keys.
+    /// The keys to transfer.
     pub resources: &'a Resources,
-    /// The value that they must hold, unless they already hold the new one.
+    /// The token that every key must hold, unless the key already holds the new token.
     pub old: &'a Token,
-    /// The value to store in its place.
+    /// The token to store in place of the old one.
     pub new: &'a Token,
-    /// How long the keys live from now, at least: whole milliseconds, as in [`Acquire::ttl`].
+    /// The minimum time for which the keys must live from now, with the same limits as [`Acquire::ttl`].
     pub ttl: Duration,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. A lock manager does, with one timer for all of
-    /// its nodes. `new` sets it to false.
+    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether it is for a reader, which shares the keys with others: see
-    /// [`LockBackend::can_share`](crate::LockBackend::can_share). `new` sets it to false.
+    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
 }
 
 impl<'a> Replace<'a> {
-    /// A request with all of its fields.
+    /// Creates a request for an exclusive lock, with `caller_enforces_timeout` set to `false`.
     #[must_use]
     pub fn new(
         resources: &'a Resources,
@@ -156,31 +173,37 @@ impl<'a> Replace<'a> {
     }
 }
 
-/// A request to store a token at keys, and to count the grant.
+/// A request to acquire a lock and advance its fencing counters, for
+/// [`LockBackend::acquire_fenced`](crate::LockBackend::acquire_fenced).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct AcquireFenced<'a> {
-    /// The keys.
+    /// The keys to lock, one for each resource.
     pub resources: &'a Resources,
-    /// The value to store.
+    /// The token to store in each key.
     pub token: &'a Token,
-    /// How long the keys live, as in [`Acquire::ttl`].
+    /// How long the keys live, with the same limits as [`Acquire::ttl`].
     pub ttl: Duration,
-    /// What the caller would like the counters to be: its wall clock, in microseconds since 1970, so that
-    /// nodes usually agree. Any number is safe, 0 too.
+    /// The value that the caller proposes for the counters.
+    ///
+    /// The lock manager proposes its wall clock, in microseconds since 1970, so that the nodes usually arrive
+    /// at the same number. Any value is safe, including 0.
     pub proposal: u64,
-    /// How long the counters live after their last change: whole milliseconds. `None` is forever.
+    /// How long the counters live after their last change, in whole milliseconds. With `None`, they never
+    /// expire.
     pub counter_ttl: Option<Duration>,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout, as in [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether a refusal may say who holds a key, as in [`Acquire::names_holder`].
+    /// Whether the node may identify the holder when it refuses the request. See [`Acquire::names_holder`].
     pub names_holder: bool,
 }
 
 impl<'a> AcquireFenced<'a> {
-    /// A request with all of its fields: an [`Acquire`], with what it says about the counters.
+    /// Creates a fenced request from a plain [`Acquire`] request and the settings for the counters.
+    ///
+    /// The `shared` and `again` fields of `acquire` are ignored.
     #[must_use]
     pub fn new(acquire: Acquire<'a>, proposal: u64, counter_ttl: Option<Duration>) -> Self {
         let Acquire { resources, token, ttl, timeout, caller_enforces_timeout, names_holder, .. } = acquire;
@@ -188,29 +211,29 @@ impl<'a> AcquireFenced<'a> {
     }
 }
 
-/// A request to raise the counters of keys to a fencing token, and, if it has a TTL, to let the keys live
-/// longer.
+/// A request to raise a lock's fencing counters and optionally extend its keys, for
+/// [`LockBackend::raise`](crate::LockBackend::raise).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Raise<'a> {
-    /// The keys.
+    /// The keys whose counters to raise.
     pub resources: &'a Resources,
-    /// The value that they must hold.
+    /// The token that every key must hold.
     pub token: &'a Token,
-    /// What each counter shall be at least.
+    /// The minimum value that each counter must have afterwards.
     pub fence: NonZeroU64,
-    /// How long the keys live from now, at least, as in [`Extend::ttl`]. `None` leaves their expiry.
+    /// The minimum time for which the keys must live from now. With `None`, their expiry does not change.
     pub ttl: Option<Duration>,
-    /// How long the counters live after this, as in [`AcquireFenced::counter_ttl`].
+    /// How long the counters live after this request, in whole milliseconds. With `None`, they never expire.
     pub counter_ttl: Option<Duration>,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout, as in [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
 }
 
 impl<'a> Raise<'a> {
-    /// A request that leaves the keys' expiry. `caller_enforces_timeout` is false.
+    /// Creates a request that does not extend the keys, with `caller_enforces_timeout` set to `false`.
     #[must_use]
     pub fn new(
         resources: &'a Resources,
@@ -222,7 +245,7 @@ impl<'a> Raise<'a> {
         Self { resources, token, fence, ttl: None, counter_ttl, timeout, caller_enforces_timeout: false }
     }
 
-    /// As an [`Extend`], which also raises the counters.
+    /// Creates a request that raises the counters and also extends the keys as `extend` specifies.
     #[must_use]
     pub fn extending(extend: Extend<'a>, fence: NonZeroU64, counter_ttl: Option<Duration>) -> Self {
         let Extend { resources, token, ttl, timeout, caller_enforces_timeout, .. } = extend;
@@ -230,52 +253,58 @@ impl<'a> Raise<'a> {
     }
 }
 
-/// A request to write the note of a token beside its keys, or to remove it.
+/// A request to store or remove a holder's note, for [`LockBackend::annotate`](crate::LockBackend::annotate).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Annotate<'a> {
-    /// The keys.
+    /// The keys that the note belongs to.
     pub resources: &'a Resources,
-    /// The value that they must hold for a note to be written. Its [prefix](Token::prefix) may be stored
-    /// with the note, and nothing else of it.
+    /// The token that a key must hold for the note to be stored.
+    ///
+    /// The backend may store the token's [prefix](Token::prefix) with the note, but never the rest of the
+    /// token.
     pub token: &'a Token,
-    /// The text; `None` removes the notes of this token.
+    /// The text to store, or `None` to remove the notes that this token wrote.
     pub note: Option<&'a str>,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout, as in [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether it is for a reader. There is room for one note, so readers have that of the last one. `new`
-    /// sets it to false.
+    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
+    ///
+    /// A key has only one note, so the latest reader's note replaces the notes of earlier readers.
     pub shared: bool,
 }
 
 impl<'a> Annotate<'a> {
-    /// A request with all of its fields.
+    /// Creates a request for an exclusive lock, with `caller_enforces_timeout` set to `false`.
     #[must_use]
     pub fn new(resources: &'a Resources, token: &'a Token, note: Option<&'a str>, timeout: Duration) -> Self {
         Self { resources, token, note, timeout, caller_enforces_timeout: false, shared: false }
     }
 }
 
-/// A request to let new readers of keys wait, as somebody waits for the readers that are there to leave.
+/// A request to refuse new readers while a writer waits, for
+/// [`LockBackend::hold_back`](crate::LockBackend::hold_back).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct HoldBack<'a> {
-    /// The keys.
+    /// The keys on which to refuse new readers.
     pub resources: &'a Resources,
-    /// For how long, from now: whole milliseconds. Zero ends it, unless it is somebody else's.
+    /// How long to refuse new readers from now, in whole milliseconds.
+    ///
+    /// Zero cancels an earlier request, but only if that request had the same [`owner`](Self::owner).
     pub ttl: Duration,
-    /// Who waits. `new` sets it to `None`: somebody without a name.
+    /// The token that identifies the waiting writer, or `None` for an anonymous writer.
     pub owner: Option<&'a Token>,
-    /// How long the node may take to reply.
+    /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout, as in [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
 }
 
 impl<'a> HoldBack<'a> {
-    /// A request with all of its fields.
+    /// Creates a request that has no `owner`, with `caller_enforces_timeout` set to `false`.
     #[must_use]
     pub fn new(resources: &'a Resources, ttl: Duration, timeout: Duration) -> Self {
         Self { resources, ttl, owner: None, timeout, caller_enforces_timeout: false }

@@ -1,4 +1,4 @@
-//! What a server reveals about itself, and what of it endangers locks.
+//! What a server reports about itself, and which of its settings put locks at risk.
 
 use std::{
     fmt,
@@ -6,85 +6,120 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What the server behind a node reveals about itself, for
-/// [`LockBackend::server`](crate::LockBackend::server).
+/// A server's identity and settings, as returned by [`LockBackend::server`](crate::LockBackend::server).
 ///
-/// A field is `None` where the server does not reveal it, or the backend cannot read it. A backend starts
-/// from the default, in which all are.
+/// A field is `None` if the server does not report it or the backend cannot read it.
+///
+/// # Examples
+///
+/// In a backend, start from the default, in which every field is `None`, and set the fields that you know:
+///
+/// ```
+/// use redlock_core::node::{ServerInfo, ServerRole};
+///
+/// let mut info = ServerInfo::default();
+/// info.id = Some("4f2a9c61".into());
+/// info.role = Some(ServerRole::Primary);
+/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServerInfo {
-    /// An identity that no other server has, and that is the same for all addresses and connections that lead
-    /// to the server. With it, one server behind two nodes has one vote in a round.
+    /// An ID that is unique to this server, and is the same over every address and connection.
+    ///
+    /// The lock manager uses it to give the server only one vote per attempt, even if two nodes lead to it.
     pub id: Option<Arc<str>>,
-    /// The program and its version, such as `redis 7.0.15`.
+    /// The name and version of the server software, such as `redis 7.0.15`.
     pub version: Option<String>,
-    /// Whether it is a replica of another server.
+    /// Whether the server is a primary or a replica.
     pub role: Option<ServerRole>,
-    /// Whether this primary was a replica before, as far as it remembers: Redis and Valkey forget it when
-    /// they have had no replica for an hour (`repl-backlog-ttl`). After `CONFIG RESETSTAT`, it looks like a
-    /// primary that has restarted from its own file, which was none.
+    /// Whether this primary was promoted from a replica, as far as the server can tell.
+    ///
+    /// Redis and Valkey forget a promotion once they have had no replica for `repl-backlog-ttl`, which is an
+    /// hour by default. `CONFIG RESETSTAT` also hides a promotion, because the server then looks like a
+    /// primary that restarted from its own data file.
     pub was_promoted: Option<bool>,
-    /// Which keys it removes when its memory is full. `noeviction` means none.
+    /// The policy that decides which keys the server evicts when its memory is full (`maxmemory-policy`).
+    ///
+    /// With `noeviction`, the server never evicts keys.
     pub eviction_policy: Option<String>,
-    /// How many bytes fill its memory. Zero is no limit, and then it never removes a key.
+    /// The server's memory limit in bytes. Zero means that there is no limit, so the server never evicts
+    /// keys.
     pub max_memory: Option<u64>,
-    /// Whether it logs each change to disk, in an append-only file. Snapshots lack the latest locks.
+    /// Whether the server writes every change to an append-only file.
+    ///
+    /// Snapshots do not count as persistence here, because they lack the newest locks.
     pub is_persistent: Option<bool>,
-    /// Its time of day.
+    /// A reading of the server's wall clock.
     pub clock: Option<ServerClock>,
 }
 
-/// Whether a server is the replica of another.
+/// A server's role in replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerRole {
-    /// It is no replica.
+    /// The server is not a replica of another server.
     Primary,
-    /// It takes its keys from another server.
+    /// The server copies its keys from another server.
     Replica,
 }
 
-/// A server's time of day, read between two instants of the client.
+/// A reading of a server's wall clock, for estimating its clock skew.
+///
+/// The server read its clock at some point between `asked` and `answered`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ServerClock {
-    /// The time since the Unix epoch.
+    /// The time that the server reported, as a duration since the Unix epoch.
     pub since_epoch: Duration,
-    /// Before the request was sent.
+    /// The client's time just before it sent the request.
     pub asked: Instant,
-    /// When the reply came.
+    /// The client's time when the reply arrived.
     pub answered: Instant,
 }
 
 impl ServerClock {
-    /// A time since the Unix epoch, read between these instants.
+    /// Creates a reading from the server's time and the start and end of the round trip that fetched it.
     #[must_use]
     pub fn new(since_epoch: Duration, asked: Instant, answered: Instant) -> Self {
         Self { since_epoch, asked, answered }
     }
 }
 
-/// Something about a server that may cost locks.
+/// A setting or state that can make a server lose locks, and so endanger mutual exclusion.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ServerRisk {
-    /// It removes keys when its memory is full, locks too.
+    /// The server evicts keys when its memory is full, and those keys may be locks.
     Evicts {
-        /// Its policy.
+        /// The server's eviction policy, such as `volatile-lru`.
         policy: String,
     },
-    /// It is a replica.
+    /// The server is a replica, so it is not independent of its primary.
     IsReplica,
-    /// It was promoted from a replica, and may lack the latest locks of the former primary.
+    /// The server was promoted from a replica, so it may be missing the former primary's newest locks.
     WasPromoted,
-    /// It logs nothing to disk, so a restart forgets its locks. With
-    /// [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl) that is no risk.
+    /// The server has no append-only file, so it forgets locks when it restarts.
+    ///
+    /// This is not a risk for a lock manager that has the restart guard, which
+    /// [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl) turns on.
     ForgetsAtRestart,
 }
 
 impl ServerInfo {
-    /// What of it may cost locks. What is not revealed is no risk.
+    /// Returns the settings and states that can make this server lose locks.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use redlock_core::node::{ServerInfo, ServerRisk};
+    ///
+    /// let mut info = ServerInfo::default();
+    /// info.is_persistent = Some(false);
+    /// assert_eq!(info.risks().collect::<Vec<_>>(), [ServerRisk::ForgetsAtRestart]);
+    /// ```
+    ///
+    /// A field that is `None` is not itself reported as a risk, so an empty result does not prove that the
+    /// server is safe.
     pub fn risks(&self) -> impl Iterator<Item = ServerRisk> {
         let may_evict = |policy: &&String| *policy != NO_EVICTION && self.max_memory != Some(0);
         let policy = self.eviction_policy.as_ref().filter(may_evict);
@@ -115,17 +150,18 @@ impl fmt::Display for ServerRisk {
         match self {
             Self::Evicts { policy } => write!(
                 f,
-                "its eviction policy {policy} may remove locks: it should be {NO_EVICTION} \
-                 (maxmemory-policy)"
+                "the server's eviction policy {policy} can evict locks; set maxmemory-policy to \
+                 {NO_EVICTION}"
             ),
-            Self::IsReplica => f.write_str("it is a replica, which is no independent node"),
-            Self::WasPromoted => {
-                f.write_str("it was promoted from a replica, and may lack locks of the former primary")
-            }
+            Self::IsReplica => f.write_str("the server is a replica; use an independent primary instead"),
+            Self::WasPromoted => f.write_str(
+                "the server was promoted from a replica, so it may be missing the former primary's locks; \
+                 use independent servers without failover",
+            ),
             Self::ForgetsAtRestart => f.write_str(
-                "it has no append-only file, so a restart forgets its locks: set `max_ttl`, or enable \
-                 `appendonly` as \"A server that has data\" in docs/servers.md describes (only editing the \
-                 configuration file and restarting loses all data)",
+                "the server has no append-only file, so it forgets locks when it restarts; set `max_ttl`, \
+                 or enable `appendonly` by following \"A server that has data\" in docs/servers.md (if you \
+                 only edit the configuration file and restart, the server loses all its data)",
             ),
         }
     }

@@ -1,39 +1,44 @@
-//! Waiting until keys may be free.
+//! The request that waits for a release notification.
 
 use std::time::Duration;
 
 use crate::resources::Resources;
 
-/// A request to wait until keys may be free.
+/// A request to wait until keys may be free, for [`LockBackend::watch`](crate::LockBackend::watch).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Watch<'a> {
-    /// The keys.
+    /// The keys to watch.
     pub resources: &'a Resources,
-    /// How long to wait at most, connecting included.
+    /// The longest time to wait, including the time to connect.
     pub timeout: Duration,
-    /// Whether to complete as soon as the node reports a change of the keys, without reading them again. That
-    /// is a trip earlier, but the change may be an extension. A backend may ignore it.
+    /// Whether the watch may complete as soon as the server reports a change to the keys.
+    ///
+    /// An eager watch saves a round trip, because it does not read the keys again. It may therefore complete
+    /// when the lock was only extended. A backend may ignore this field.
     pub eager: bool,
-    /// Whether it is for a reader whom other readers have refused, as somebody [holds new ones
-    /// back](crate::LockBackend::hold_back): it waits for the end of that, and not for that of the readers.
+    /// Whether the watch is for a reader that was [held back](crate::LockBackend::hold_back) by a waiting
+    /// writer.
+    ///
+    /// Such a watch waits until new readers are admitted again. It does not wait for the current readers to
+    /// release the keys.
     pub shared: bool,
 }
 
 impl<'a> Watch<'a> {
-    /// A request that is not eager.
+    /// Creates a request with `eager` and `shared` set to `false`.
     #[must_use]
     pub fn new(resources: &'a Resources, timeout: Duration) -> Self {
         Self { resources, timeout, eager: false, shared: false }
     }
 
-    /// The same request, but eager.
+    /// Returns the request with `eager` set, so that any change to the keys may complete it.
     #[must_use]
     pub fn eager(self) -> Self {
         Self { eager: true, ..self }
     }
 
-    /// The same request for a reader.
+    /// Returns the request with `shared` set, so that it waits until new readers are admitted.
     #[must_use]
     pub fn sharing(self) -> Self {
         Self { shared: true, ..self }
