@@ -260,6 +260,19 @@ mod tests {
         }
     }
 
+    /// An attempt looks slow if the process was paused during it. The delay must not be a multiple of the pause.
+    #[test]
+    fn a_slow_attempt_does_not_cause_a_long_delay_after_a_split_vote() {
+        for (node_timeout, longest) in [(20, 1_280), (500, 4_000), (60_000, 4_000)] {
+            let policy = policy(Some(0), 100, None);
+            let mut attempts = Attempts::new(at(0), &policy, ms(node_timeout));
+            for round in [".ab", ".cd", ".ef", ".gh", ".ij", ".kl"] {
+                let next = attempts.after(&lost(round), at(0), at(3_000), &|most| most);
+                assert!(matches!(next, RetrySplitVote(delay) if delay <= ms(longest)), "{next:?}");
+            }
+        }
+    }
+
     #[test]
     fn a_call_waits_for_its_turn_for_reports_or_for_the_time() {
         for (view, due, retries, until) in [

@@ -86,9 +86,10 @@ impl SplitVotes {
             return None;
         }
         self.retries += 1;
-        let round_trip = round_trip.max(MIN_ROUND_TRIP);
+        // If this process was paused during the attempt, the measured time includes the pause.
+        let round_trip = round_trip.min(node_timeout).max(MIN_ROUND_TRIP);
         let longest = round_trip.saturating_mul(MAX_ROUND_TRIPS).max(node_timeout.min(MAX_TIMEOUT) / 2);
-        Some(round_trip.saturating_mul(2 << self.retries).min(longest))
+        Some(round_trip.saturating_mul(2 << self.retries).min(longest).min(MAX_DELAY))
     }
 
     /// Returns whether the call has used up its retry delays and now only resolves a split vote.
@@ -111,5 +112,7 @@ impl SplitVotes {
 const MAX_RETRIES: u32 = 20;
 /// A delay of this many round trips separates even a large number of clients.
 const MAX_ROUND_TRIPS: u32 = 64;
+/// The caller asked for few or no retries, so even a slow network must not make a delay longer than this.
+const MAX_DELAY: Duration = Duration::from_secs(4);
 /// In-process nodes reply in no time, and doubling a delay of zero would never separate the clients.
 const MIN_ROUND_TRIP: Duration = Duration::from_micros(200);
