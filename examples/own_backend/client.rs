@@ -58,8 +58,9 @@ impl ClientConnection for Connection {
     async fn send(&mut self, packed: Vec<u8>, _: Duration) -> Result<Value, BackendError> {
         let (sender, reply) = oneshot::channel();
         drop(self.0.send((packed, sender)));
-        let ended =
-            |_| BackendError::new(BackendErrorKind::Indeterminate, "the connection has ended").disconnected();
+        let ended = |_| {
+            BackendError::new(BackendErrorKind::Indeterminate, "the connection was closed").disconnected()
+        };
         reply.await.map_err(ended)
     }
 

@@ -200,9 +200,10 @@ pub(crate) fn start(command: &[OsString]) -> Failure {
             let _ = gate.map(|gate| rustix::io::write(gate, b"!"));
             failure
         }
-        Err(error) => {
-            Failure::new(OS_ERROR, format!("the command was not started, because `redlock run` is gone: {error}"))
-        }
+        Err(error) => Failure::new(
+            OS_ERROR,
+            format!("the command was not started, because `redlock run` is gone: {error}"),
+        ),
     }
 }
 
@@ -236,8 +237,11 @@ fn cannot_run(command: &[OsString], error: &io::Error) -> Failure {
         _ => NOT_EXECUTABLE,
     };
     let program = command.first().map(OsString::as_os_str).unwrap_or_default();
-    let hint =
-        if code == NOT_FOUND && is_shell_line(program) { "; to run a shell command line, use: -- sh -c 'LINE'" } else { "" };
+    let hint = if code == NOT_FOUND && is_shell_line(program) {
+        "; to run a shell command line, use: -- sh -c 'LINE'"
+    } else {
+        ""
+    };
     Failure::new(code, format!("cannot run {}: {error}{hint}", program.display()))
 }
 

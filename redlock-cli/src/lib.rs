@@ -89,7 +89,8 @@ where
     F: Future<Output = Result<u8, Failure>>,
 {
     let runtime = start_threads().and_then(|()| runtime());
-    let runtime = runtime.map_err(|error| Failure::new(OS_ERROR, format!("cannot start the worker threads: {error}")))?;
+    let runtime = runtime
+        .map_err(|error| Failure::new(OS_ERROR, format!("cannot start the worker threads: {error}")))?;
     let code = runtime.block_on(routine());
     runtime.shutdown_background();
     code

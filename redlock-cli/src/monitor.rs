@@ -144,8 +144,9 @@ impl NodeMonitor {
             state.minority = Minority::Reported;
             drop(state);
             let faults = faults.join("; ");
-            self.output
-                .print(format!("a minority of the servers is failing ({faults}); the lock still has a quorum"));
+            self.output.print(format!(
+                "a minority of the servers is failing ({faults}); the lock still has a quorum"
+            ));
         }
     }
 

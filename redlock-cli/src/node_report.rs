@@ -101,7 +101,10 @@ impl NodeReport {
                 ));
             }
             if facts.skew.is_some_and(Skew::is_large) {
-                warnings.push("the server's clock is more than 1s off the local clock; run NTP on both machines".to_owned());
+                warnings.push(
+                    "the server's clock is more than 1s off the local clock; run NTP on both machines"
+                        .to_owned(),
+                );
             }
         }
         Self { facts, vote, warnings }

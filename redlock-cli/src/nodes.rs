@@ -54,7 +54,10 @@ pub(crate) fn open_given(
         (urls, "--node", "separate nodes with commas, or repeat --node for each")
     };
     if urls.is_empty() {
-        return Err(Failure::new(USAGE, format!("no servers were given; pass --node URL, or set {VARIABLE}")));
+        return Err(Failure::new(
+            USAGE,
+            format!("no servers were given; pass --node URL, or set {VARIABLE}"),
+        ));
     }
     let may_be_cut =
         listed.contains('@') || given.iter().any(|value| value.contains('@') && value.contains(','));

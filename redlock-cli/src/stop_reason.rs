@@ -85,7 +85,10 @@ impl StopReason {
             Self::EndedTooLate => {
                 format!("the lock on {resources} was lost before the command ended ({})", nodes())
             }
-            Self::Stalled => "the watchdog stopped the command because redlock was suspended or stalled for too long".to_owned(),
+            Self::Stalled => {
+                "the watchdog stopped the command because redlock was suspended or stalled for too long"
+                    .to_owned()
+            }
             Self::AtMost => "the --at-most time limit was reached: stopping the command".to_owned(),
             Self::Crashed(status) => format!(
                 "the command was killed by {}: stopping its remaining processes",

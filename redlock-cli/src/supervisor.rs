@@ -422,7 +422,8 @@ impl Supervisor<'_> {
             }
             Err(error) => {
                 if valid {
-                    self.output.print(format!("cannot release the lock, so it will expire by itself: {error}"));
+                    self.output
+                        .print(format!("cannot release the lock, so it will expire by itself: {error}"));
                 }
                 true
             }

@@ -120,10 +120,7 @@ fn the_error_for_a_separator_in_a_password_asks_for_encoding() {
         let output = command.output().expect("the command can be run");
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(64), "{list}: {said}");
-        assert!(
-            said.contains("REDLOCK_NODES: entry ") && said.contains("percent-encoded"),
-            "{list}: {said}"
-        );
+        assert!(said.contains("REDLOCK_NODES: entry ") && said.contains("percent-encoded"), "{list}: {said}");
     }
 }
 

@@ -21,18 +21,21 @@ pub(crate) fn classify(error: Error) -> BackendError {
         }
         // In the handshake: nothing was executed, and nothing will be until one of the certificates changes.
         #[cfg(feature = "rustls")]
-        ErrorKind::IO | ErrorKind::Tls if server::refuses_certificate(error.details()) => {
-            (BackendErrorKind::Rejected, "TLS failed (check the CA, the host name and the client certificate)")
-        }
+        ErrorKind::IO | ErrorKind::Tls if server::refuses_certificate(error.details()) => (
+            BackendErrorKind::Rejected,
+            "TLS failed (check the CA, the host name and the client certificate)",
+        ),
         // rustls has read something else than TLS.
         #[cfg(feature = "rustls")]
-        ErrorKind::IO | ErrorKind::Tls if error.details().contains("InvalidContentType") => {
-            (BackendErrorKind::Indeterminate, "the server does not use TLS on this port (use a `redis://` URL)")
-        }
+        ErrorKind::IO | ErrorKind::Tls if error.details().contains("InvalidContentType") => (
+            BackendErrorKind::Indeterminate,
+            "the server does not use TLS on this port (use a `redis://` URL)",
+        ),
         // The last server redirected the request, so it has not executed it.
-        ErrorKind::Routing if error.details() == "Too many redirections." => {
-            (BackendErrorKind::Transient, "the keys are being moved to another server of the Cluster (try again later)")
-        }
+        ErrorKind::Routing if error.details() == "Too many redirections." => (
+            BackendErrorKind::Transient,
+            "the keys are being moved to another server of the Cluster (try again later)",
+        ),
         // Unknown errors count as the worst case: the request may have been executed.
         _ => (BackendErrorKind::Indeterminate, "connection failed"),
     };
@@ -110,7 +113,7 @@ mod tests {
         }
         // What fred makes of an empty line.
         let error = of_server("No response!");
-        let expected = (BackendErrorKind::Indeterminate, "an error without words");
+        let expected = (BackendErrorKind::Indeterminate, "the server sent an empty error message");
         assert_eq!((error.kind(), error.message()), expected);
     }
 

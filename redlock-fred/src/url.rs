@@ -27,7 +27,9 @@ pub(crate) fn config(url: &str) -> Result<Config, OpenError> {
     }
     let config = Config::from_url(url).map_err(|error| refused(&error))?;
     if tls && !config.uses_tls() {
-        return Err(OpenError::Client("the URL requires TLS; enable the `rustls` feature of redlock-fred".to_owned()));
+        return Err(OpenError::Client(
+            "the URL requires TLS; enable the `rustls` feature of redlock-fred".to_owned(),
+        ));
     }
     Ok(config)
 }
@@ -35,8 +37,12 @@ pub(crate) fn config(url: &str) -> Result<Config, OpenError> {
 fn refused(error: &Error) -> OpenError {
     let words = match error.details() {
         // The only text of fred that contains a part of the URL.
-        words if words.starts_with("Invalid host:port") => "each `node` parameter must have the form host:port",
-        "Invalid integer string." => "the database number is above 255, or a `node` parameter has an invalid port",
+        words if words.starts_with("Invalid host:port") => {
+            "each `node` parameter must have the form host:port"
+        }
+        "Invalid integer string." => {
+            "the database number is above 255, or a `node` parameter has an invalid port"
+        }
         words => words,
     };
     OpenError::Client(format!("fred does not accept the URL: {words}"))

@@ -117,7 +117,7 @@ where
     /// same server. If you enable the restart guard with [`max_ttl`](redlock_core::RedlockBuilder::max_ttl),
     /// this node has no vote unless you also call
     /// [`unknown_uptime_votes`](redlock_core::RedlockBuilder::unknown_uptime_votes). The crate documentation
-    /// lists [all limitations](crate#a-mere-connection).
+    /// lists [all limitations](crate#a-connection-that-you-manage).
     pub fn new(connection: C) -> Self {
         // The trait puts each request in a box, and redis-rs' own connection does not.
         let connection = match (&connection as &dyn Any).downcast_ref::<MultiplexedConnection>() {

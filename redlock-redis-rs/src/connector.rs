@@ -209,9 +209,11 @@ impl Connector {
             Self::Server(client) => login::connect_to_watch(client, &config).await,
             Self::EachTime(client) => login::connect_to_watch(&client()?, &config).await,
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) => {
-                Err((redis::ErrorKind::InvalidClientConfig, "a Cluster does not support release notifications").into())
-            }
+            Self::Cluster(_) => Err((
+                redis::ErrorKind::InvalidClientConfig,
+                "a Cluster does not support release notifications",
+            )
+                .into()),
             #[cfg(feature = "sentinel")]
             Self::Sentinel(clients) => {
                 let client = clients();

@@ -15,28 +15,37 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         ErrorKind::Client if error.to_string().starts_with(REFUSED) => {
             return server::classify_setup(error.detail().unwrap_or_default()).into();
         }
-        ErrorKind::MasterNameNotFoundBySentinel | ErrorKind::NoValidReplicasFoundBySentinel => {
-            (BackendErrorKind::Transient, "no Sentinel reported a usable master (check the Sentinels and the master's name)")
-        }
-        ErrorKind::AuthenticationFailed | ErrorKind::RESP3NotSupported => {
-            (BackendErrorKind::Rejected, "cannot log in (check the user name, the password and the protocol version)")
-        }
+        ErrorKind::MasterNameNotFoundBySentinel | ErrorKind::NoValidReplicasFoundBySentinel => (
+            BackendErrorKind::Transient,
+            "no Sentinel reported a usable master (check the Sentinels and the master's name)",
+        ),
+        ErrorKind::AuthenticationFailed | ErrorKind::RESP3NotSupported => (
+            BackendErrorKind::Rejected,
+            "cannot log in (check the user name, the password and the protocol version)",
+        ),
         ErrorKind::InvalidClientConfig | ErrorKind::EmptySentinelList => {
             (BackendErrorKind::Rejected, "cannot connect because the client configuration is invalid")
         }
-        _ if is_refused_by_cluster(&error) => (BackendErrorKind::Rejected, "cannot log in (check the user name, the password and the protocol version)"),
-        _ if server::refuses_certificate(&error.to_string()) => {
-            (BackendErrorKind::Rejected, "certificate refused (check the CA, the host name and the client certificate)")
-        }
+        _ if is_refused_by_cluster(&error) => (
+            BackendErrorKind::Rejected,
+            "cannot log in (check the user name, the password and the protocol version)",
+        ),
+        _ if server::refuses_certificate(&error.to_string()) => (
+            BackendErrorKind::Rejected,
+            "certificate refused (check the CA, the host name and the client certificate)",
+        ),
         _ if cannot_load_system_certificates(&error) => (
             BackendErrorKind::Rejected,
             "cannot load the system's CA certificates (fix the file, or set SSL_CERT_FILE to your CA's file)",
         ),
         // rustls has read something else than TLS.
-        _ if error.to_string().contains("InvalidContentType") => {
-            (BackendErrorKind::Indeterminate, "the server does not use TLS on this port (use a `redis://` URL)")
+        _ if error.to_string().contains("InvalidContentType") => (
+            BackendErrorKind::Indeterminate,
+            "the server does not use TLS on this port (use a `redis://` URL)",
+        ),
+        ErrorKind::UnexpectedReturnType => {
+            (BackendErrorKind::Indeterminate, "the server sent a reply of an unexpected type")
         }
-        ErrorKind::UnexpectedReturnType => (BackendErrorKind::Indeterminate, "the server sent a reply of an unexpected type"),
         // Unknown errors count as the worst case: the request may have been executed.
         _ => (BackendErrorKind::Indeterminate, "connection failed"),
     };
@@ -165,7 +174,7 @@ mod tests {
             let (error, expected) = (of_server(line), server::classify(line));
             assert_eq!((error.kind(), error.message()), (expected.kind, &*expected.message), "{line}");
         }
-        assert_eq!(of_server("").message(), "an error without words");
+        assert_eq!(of_server("").message(), "the server sent an empty error message");
     }
 
     #[test]

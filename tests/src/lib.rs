@@ -51,6 +51,11 @@ pub struct FencingTokens;
 #[doc = include_str!("../../docs/sharing.md")]
 pub struct Sharing;
 
+/// The sample of the page about options.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/options.md")]
+pub struct Options;
+
 /// The samples of the recipes.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/recipes.md")]

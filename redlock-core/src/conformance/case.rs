@@ -127,7 +127,8 @@ impl<'k> Case<'k> {
         let end = step.map_or(last, |step| last.min(step + 1 + STEPS / 3));
         let shown = |position: usize| {
             let (asked, answered) = &log.steps[position];
-            let mark = if step == Some(position) && position + 1 < last { "  <- the check failed here" } else { "" };
+            let mark =
+                if step == Some(position) && position + 1 < last { "  <- the check failed here" } else { "" };
             format!("{asked}: {}{mark}", answered.as_deref().unwrap_or("no reply (dropped or in flight)"))
         };
         let steps = (end.saturating_sub(STEPS)..end).map(shown).collect();
@@ -176,8 +177,10 @@ impl<'k> Case<'k> {
             if probe.asked > life.latest {
                 let late = probe.asked - life.latest;
                 let expected = format!("{} expires when its TTL has passed", self.shown(&name.into()));
-                let seen =
-                    format!("the key still existed {late:?} after a grace period of {:?}", life.ttl / LATE_SHARE);
+                let seen = format!(
+                    "the key still existed {late:?} after a grace period of {:?}",
+                    life.ttl / LATE_SHARE
+                );
                 return Err(self.violation(expected, seen));
             }
             last_there = probe.asked;
@@ -197,7 +200,8 @@ impl<'k> Case<'k> {
                 return Ok(requests + 1);
             }
             if self.now() - start > RECOVERY {
-                let expected = format!("the backend works again within {RECOVERY:?} after the server is back");
+                let expected =
+                    format!("the backend works again within {RECOVERY:?} after the server is back");
                 return Err(self.violation_of(Clause::BoundedByTimeout, expected, seen.outcome()));
             }
             self.sleep(Duration::from_millis(50)).await;
@@ -298,8 +302,12 @@ impl<'k> Holder<'k> {
         self.case.claim(&resources, &self.token, self.shared);
         let request = Acquire::new(&resources, &self.token, ttl, self.timeout);
         let request = Acquire { shared: self.shared, ..request };
-        self.ask(&format!("sends acquire ({}TTL {ttl:?}) for", self.role()), &resources, self.backend.acquire(request))
-            .await
+        self.ask(
+            &format!("sends acquire ({}TTL {ttl:?}) for", self.role()),
+            &resources,
+            self.backend.acquire(request),
+        )
+        .await
     }
 
     pub(super) async fn extend(

@@ -44,7 +44,10 @@ pub(super) async fn a_proposal_is_limited_by_the_nodes_clock(case: Case<'_>) -> 
     let seen = a.acquire_fenced(&key, LONG, u64::MAX).await;
     let counter = seen.counter()?;
     if counter > MAX_FENCE / 2 {
-        return Err(case.violation("a counter at most 1 s ahead of the server's wall clock, in microseconds", seen.outcome()));
+        return Err(case.violation(
+            "a counter at most 1 s ahead of the server's wall clock, in microseconds",
+            seen.outcome(),
+        ));
     }
     a.release(&key).await.must(ReleaseReply::Removed)?;
     b.acquire_fenced(&key, LONG, 0).await.must_count(counter + 1)?;

@@ -157,7 +157,10 @@ pub(super) async fn another_instance_knows_the_server_by_the_same_identity(case:
     holder.through(second).acquire(&key, LONG).await.must(AcquireReply::Granted)?;
     let other = identity(second);
     if id != other {
-        return Err(case.violation(format!("the second instance also reports the server ID {id:?}"), format!("{other:?}")));
+        return Err(case.violation(
+            format!("the second instance also reports the server ID {id:?}"),
+            format!("{other:?}"),
+        ));
     }
     Ok(Verdict::Passed)
 }

@@ -122,7 +122,9 @@ fn can(
     violation: impl Fn(&'static str) -> Violation,
 ) -> Result<bool, Violation> {
     match seen.ended()? {
-        Err(error) if error.kind() != BackendErrorKind::Rejected => Err(violation("Granted, or a Rejected error if `replace` is not supported")),
+        Err(error) if error.kind() != BackendErrorKind::Rejected => {
+            Err(violation("Granted, or a Rejected error if `replace` is not supported"))
+        }
         _ => Ok(able(seen)),
     }
 }

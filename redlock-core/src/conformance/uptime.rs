@@ -19,11 +19,16 @@ pub(super) async fn an_uptime_grows_no_faster_than_time(case: Case<'_>) -> Outco
     case.sleep(case.ttl).await;
     a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
     let Some(after) = uptime(&case)? else {
-        return Err(case.violation(format!("an uptime of at least {before:?}"), "`uptime` returned a Rejected error"));
+        return Err(
+            case.violation(format!("an uptime of at least {before:?}"), "`uptime` returned a Rejected error")
+        );
     };
     let most = before.saturating_add(case.now() - start);
     if after > most {
-        return Err(case.violation(format!("an uptime of at most {most:?}, because it was {before:?} earlier"), format!("{after:?}")));
+        return Err(case.violation(
+            format!("an uptime of at most {most:?}, because it was {before:?} earlier"),
+            format!("{after:?}"),
+        ));
     }
     Ok(Verdict::Passed)
 }
@@ -49,7 +54,10 @@ pub(super) async fn a_restart_begins_a_new_uptime(case: Case<'_>) -> Outcome {
     }
     let (uptime, most) = (uptime(&case)?, case.now() - restarted);
     if uptime.is_none_or(|uptime| uptime > most) {
-        return Err(case.violation(format!("an uptime of at most {most:?}, the time since the restart"), format!("{uptime:?}")));
+        return Err(case.violation(
+            format!("an uptime of at most {most:?}, the time since the restart"),
+            format!("{uptime:?}"),
+        ));
     }
     Ok(Verdict::Passed)
 }

@@ -183,7 +183,9 @@ pub(super) async fn until_free(
         }
         probe.must(AcquireReply::Refused)?;
         if case.now() - start > 2 * case.suite.timeout {
-            return Err(case.violation("the watch completes when the keys are free", "the keys were still held"));
+            return Err(
+                case.violation("the watch completes when the keys are free", "the keys were still held")
+            );
         }
         // For a backend that always completes too early.
         case.sleep(Duration::from_millis(1)).await;
@@ -206,7 +208,10 @@ pub(super) async fn must_wait(
             }
         }
     }
-    Err(case.violation("the watch waits while a key is held", format!("the watch completed {TOO_EARLY} times in a row")))
+    Err(case.violation(
+        "the watch waits while a key is held",
+        format!("the watch completed {TOO_EARLY} times in a row"),
+    ))
 }
 
 /// How often in a row a watch may complete while nothing changes.

@@ -188,7 +188,9 @@ impl Contents {
             _ => None,
         };
         match failure {
-            Some(Failure::Refuse(kind)) => Err(BackendError::new(kind, "simulated failure, injected by `fail_next`")),
+            Some(Failure::Refuse(kind)) => {
+                Err(BackendError::new(kind, "simulated failure, injected by `fail_next`"))
+            }
             Some(Failure::LoseReply) => {
                 let _ = self.obey(order, now, unix_time);
                 Err(unreachable("simulated loss of the reply, injected by `lose_next_replies`"))

@@ -20,7 +20,8 @@ pub(super) fn is_hash_denied(error: &BackendError) -> bool {
 
 /// The error for a request of which another form will be served.
 pub(super) fn not_executed(error: &BackendError) -> BackendError {
-    let message = format!("{} (not executed; the next request will use a different command)", error.message());
+    let message =
+        format!("{} (not executed; the next request will use a different command)", error.message());
     BackendError::new(BackendErrorKind::Transient, message)
 }
 
@@ -35,7 +36,8 @@ pub(super) fn in_every_form(error: &BackendError) -> BackendError {
     BackendError::new(BackendErrorKind::Rejected, format!("{} ({HINT})", error.message()))
 }
 
-const HINT: &str = "a lock needs EVAL; without it, single-resource locks need SET and either DELIFEQ or DELEX";
+const HINT: &str =
+    "a lock needs EVAL; without it, single-resource locks need SET and either DELIFEQ or DELEX";
 const SENTINEL: &str =
     "this is a Sentinel: use its master's address, or connect with `open_sentinel` or `redis-sentinel://`";
 const DENIALS: [&str; 4] =

@@ -66,7 +66,10 @@ pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendErr
     let message = if code == "CROSSSLOT" {
         format!("{} ({HASH_TAG})", error.message())
     } else {
-        format!("{} (this server is part of a Cluster, which must be opened as one node: {how_to_open_it})", error.message())
+        format!(
+            "{} (this server is part of a Cluster, which must be opened as one node: {how_to_open_it})",
+            error.message()
+        )
     };
     BackendError::new(BackendErrorKind::Rejected, message)
 }
@@ -344,7 +347,8 @@ mod tests {
         assert_eq!((crossed.kind(), crossed.message()), (Rejected, &*format!("CROSSSLOT x ({HASH_TAG})")));
         for code in ["MOVED", "ASK"] {
             let error = single(&format!("{code} x"));
-            let message = format!("{code} x (this server is part of a Cluster, which must be opened as one node: how)");
+            let message =
+                format!("{code} x (this server is part of a Cluster, which must be opened as one node: how)");
             assert_eq!((error.kind(), error.message()), (Rejected, &*message));
         }
         for line in ["CLUSTERDOWN The cluster is down", "LOADING x", "ERR MOVED x", "MOVEDX y"] {

@@ -303,7 +303,8 @@ impl<C: ClientConnection> Link<C> {
             return Ok(answer);
         }
         let Some(runtime) = C::runtime() else {
-            let message = "called outside the client library's async runtime; use `#[tokio::main]`, for example";
+            let message =
+                "called outside the client library's async runtime; use `#[tokio::main]`, for example";
             return Err(BackendError::new(BackendErrorKind::Rejected, message));
         };
         let delay = state.reconnect.begin(now);
@@ -328,7 +329,10 @@ impl<C: ClientConnection> Link<C> {
         let is_replaced = number != state.made;
         if number != NONE && number <= state.out_of_step {
             return (
-                Err(BackendError::new(BackendErrorKind::Indeterminate, "reply discarded: it may belong to another request")),
+                Err(BackendError::new(
+                    BackendErrorKind::Indeterminate,
+                    "reply discarded: it may belong to another request",
+                )),
                 is_replaced,
             );
         }
@@ -452,7 +456,8 @@ impl<C: ClientConnection> Connecting<C> {
             Err(mut error) => {
                 if error.is_disconnected() {
                     // A port that has replied before wants no TLS.
-                    let hint = if state.made == 0 { " (if the port requires TLS, use `rediss://`)" } else { "" };
+                    let hint =
+                        if state.made == 0 { " (if the port requires TLS, use `rediss://`)" } else { "" };
                     let message = format!("connection failed{hint}");
                     error = BackendError::new(BackendErrorKind::Indeterminate, message).because_of(&error);
                 }

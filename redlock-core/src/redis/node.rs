@@ -212,7 +212,10 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, None);
         if call.link.server(|server| server.says(|it| it.denies_notes)) {
-            return Err(BackendError::new(BackendErrorKind::Rejected, "the Redis user may not write notes; grant it access to the note keys"));
+            return Err(BackendError::new(
+                BackendErrorKind::Rejected,
+                "the Redis user may not write notes; grant it access to the note keys",
+            ));
         }
         call.send(|| Command::annotate(&request)).await.map(drop)
     }

@@ -21,7 +21,10 @@ impl<'k> Holder<'k> {
             self.case.log().noted.push((resources.clone(), self.token.clone()));
         }
         let request = Annotate::new(&resources, &self.token, note, self.timeout);
-        let verb = note.map_or_else(|| "sends annotate (remove the note) for".to_owned(), |note| format!("sends annotate (note {note:?}) for"));
+        let verb = note.map_or_else(
+            || "sends annotate (remove the note) for".to_owned(),
+            |note| format!("sends annotate (note {note:?}) for"),
+        );
         self.ask(&verb, &resources, self.backend.annotate(request)).await
     }
 

@@ -84,8 +84,10 @@ impl<T: Debug> Seen<'_, T> {
     }
 
     fn overdue(&self) -> Violation {
-        let expected =
-            format!("the request ends within its timeout of {:?}, plus {:?} of slack", self.timeout, self.case.suite.slack);
+        let expected = format!(
+            "the request ends within its timeout of {:?}, plus {:?} of slack",
+            self.timeout, self.case.suite.slack
+        );
         self.case.violation_at(self.step, Clause::BoundedByTimeout, expected, self.outcome())
     }
 }

@@ -132,6 +132,6 @@ fn a_time_that_max_ttl_does_not_allow_is_refused() {
          1m; use a shorter --at-least\n"
     );
     let said = refused("--max-ttl 10s --at-least 5s --ttl 20s");
-    assert_eq!(said, "redlock: invalid request: a TTL of 20s is too long: at most 10s\n");
+    assert_eq!(said, "redlock: invalid request: a TTL of 20s is too long: the maximum is 10s\n");
     assert!(everywhere(&servers, "x", None));
 }

@@ -122,9 +122,10 @@ fn a_daemon_goes_on_and_is_named() {
         let goes_on = runs(&other);
         kill(&other);
         assert!(goes_on, "{how:?}: {}", ended.err);
-        let line =
-            format!("redlock: these processes were not stopped, and keep running without the lock on \
-             {name}: {other}\n");
+        let line = format!(
+            "redlock: these processes were not stopped, and keep running without the lock on \
+             {name}: {other}\n"
+        );
         assert_eq!(ended.err.ends_with(&line), how != End::Signal(Signal::KILL), "{how:?}: {}", ended.err);
     });
 }

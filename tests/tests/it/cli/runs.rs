@@ -154,7 +154,7 @@ fn a_lock_of_another_owner_is_reported_when_the_wait_is_over() {
     ] {
         let ended = CommandLine::new(&servers, &format!("run {options} x")).script("echo ran").finish();
         assert_eq!((ended.code, ended.out.as_str()), (code, ""), "{options}");
-        assert!(ended.err.contains(r#""x" is held by another owner"#), "{}", ended.err);
+        assert!(ended.err.contains(r#""x" is held by another client"#), "{}", ended.err);
         assert!(ended.took >= least && ended.took < ms(5_000), "{options}: {:?}", ended.took);
     }
     let ended = CommandLine::new(&servers, "run --quiet --no-wait x").script("echo ran").finish();
@@ -193,8 +193,9 @@ fn a_run_within_a_run_of_the_same_name_is_reported() {
 /// A run within another one says once that this one holds what it waits for, and goes on waiting.
 fn waits_for_a_run_around_it(line: CommandLine, held: &str) {
     let process = line.start();
-    let line =
-        format!("redlock: deadlock: an enclosing `redlock run` already holds {held}; use another lock name\n");
+    let line = format!(
+        "redlock: deadlock: an enclosing `redlock run` already holds {held}; use another lock name\n"
+    );
     assert!(soon(|| process.err().contains(&line)), "{}", process.err());
     process.signal(Signal::TERM);
     let ended = process.finish();
@@ -291,7 +292,11 @@ fn servers_that_close_idle_connections_are_well() {
         fs::write(process.path("go"), "").unwrap();
         let ended = process.wait();
         assert_eq!(ended.code, 0, "{}", ended.err);
-        assert!(!ended.err.contains(" of servers is available") && !ended.err.contains("minority"), "{}", ended.err);
+        assert!(
+            !ended.err.contains(" of servers is available") && !ended.err.contains("minority"),
+            "{}",
+            ended.err
+        );
     });
 }
 
@@ -316,7 +321,11 @@ fn nodes_that_refuse_writes_are_reported_once_and_once_more_when_they_accept_the
         };
         tell(refuse);
         let mut process = CommandLine::new(&servers, "run x").script("echo ran").start();
-        assert!(soon(|| process.err().contains("no quorum of servers is available")), "{error}: {}", process.err());
+        assert!(
+            soon(|| process.err().contains("no quorum of servers is available")),
+            "{error}: {}",
+            process.err()
+        );
         let reported = servers[0].calls("set");
         assert!(soon(|| servers[0].calls("set") >= reported + 4), "{error}: it does not try again");
         assert!(!process.has_ended() && process.err().lines().count() == 1, "{}", process.err());
@@ -358,8 +367,11 @@ fn an_unhealthy_minority_is_one_warning_per_run_and_none_when_quiet() {
         runs.iter().for_each(|(_, process)| fs::write(process.path("go"), "").unwrap());
         for (options, process) in runs {
             let ended = process.finish();
-            let warnings =
-                ended.err.lines().filter(|line| line.contains("a minority of the servers")).collect::<Vec<_>>();
+            let warnings = ended
+                .err
+                .lines()
+                .filter(|line| line.contains("a minority of the servers"))
+                .collect::<Vec<_>>();
             let context = format!("{fault}, {options}: {}", ended.err);
             assert_eq!((ended.code, ended.out.as_str()), (5, ""), "{context}");
             assert_eq!(warnings.len(), usize::from(options != "--quiet"), "{context}");

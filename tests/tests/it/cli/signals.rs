@@ -191,7 +191,8 @@ fn who_was_stopped_for_longer_than_the_lock_lives_learns_that_it_was_lost() {
     process.signal(Signal::CONT);
     let ended = process.finish();
     // It may notice first that the lock is lost, or that its command has been stopped.
-    let is_told = ["x was lost (", "x was lost before the command ended"].map(|said| ended.err.contains(said));
+    let is_told =
+        ["x was lost (", "x was lost before the command ended"].map(|said| ended.err.contains(said));
     assert!(ended.code == 79 && is_told.contains(&true), "{}", ended.err);
     assert!(!ended.err.contains("watchdog"), "{}", ended.err);
 }

@@ -120,7 +120,7 @@ fn each_node_has_a_line_of_what_it_is_and_its_warnings() {
     for (name, value) in [("maxmemory", "100mb"), ("maxmemory-policy", "volatile-lru")] {
         servers[1].command::<()>(&["CONFIG", "SET", name, value]);
     }
-    let warning = "  warning: its eviction policy volatile-lru may remove locks";
+    let warning = "  warning: the server's eviction policy volatile-lru can evict locks";
     let ended = of_nodes(&servers, "--strict");
     assert_eq!((ended.code, ended.out.matches(warning).count()), (2, 1), "{ended:?}");
     assert_eq!(of_nodes(&servers, "").code, 0, "a warning is no failure by itself");
@@ -160,7 +160,10 @@ fn trial_write_warns_if_it_is_not_permitted_and_works_with_a_permitted_name() {
         CommandLine::bare(&format!("status --strict --timeout 20s --node {url} {resource}")).finish()
     };
     let ended = status("");
-    assert!(ended.code == 2 && ended.out.contains("cannot check whether the server accepts writes"), "{ended:?}");
+    assert!(
+        ended.code == 2 && ended.out.contains("cannot check whether the server accepts writes"),
+        "{ended:?}"
+    );
     let ended = status("locks:monitoring");
     assert_eq!(ended.code, 0, "{ended:?}");
 

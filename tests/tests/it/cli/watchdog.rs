@@ -103,7 +103,7 @@ while :; do sleep 0.1; done
     process.wait_for("up");
     let up = Instant::now();
     let ended = process.wait();
-    assert_eq!(ended.code, 124, "it needs root, and unshare of util-linux: {}", ended.err);
+    assert_eq!(ended.code, 124, "this test requires root and unshare from util-linux: {}", ended.err);
     let took = up.elapsed();
     assert!(took < Duration::from_secs(2) + GRACE / 2, "{took:?}: {}", ended.err);
     let states = process.read("states");
@@ -124,7 +124,12 @@ fn under_a_parent_that_never_reaps_a_stop_ends_as_soon_as_its_processes_are_dead
     let up = Instant::now();
     assert!(soon(|| process.read("code").ends_with('\n')));
     let took = up.elapsed();
-    assert_eq!(process.read("code"), "124\n", "it needs root, and unshare of util-linux: {}", process.err());
+    assert_eq!(
+        process.read("code"),
+        "124\n",
+        "this test requires root and unshare from util-linux: {}",
+        process.err()
+    );
     assert!(took < Duration::from_secs(2) + GRACE / 2, "{took:?}: {}", process.err());
     assert!(gone(&servers));
 }

@@ -83,7 +83,7 @@ async fn acquire(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_adapters_classify_a_reply_alike_and_keep_its_text(#[values(RedisRs, Fred)] adapter: Adapter) {
-    let odd = "an answer of another type";
+    let odd = "the server sent a reply of an unexpected type";
     let cases: [(&str, BackendErrorKind, &str); 35] = [
         ("-UNKNOWN x", Indeterminate, "UNKNOWN x"),
         ("-UNKNOWN", Indeterminate, "UNKNOWN"),
@@ -91,7 +91,7 @@ async fn both_adapters_classify_a_reply_alike_and_keep_its_text(#[values(RedisRs
         ("-upstream failure", Indeterminate, "upstream failure"),
         ("-loading x", Indeterminate, "loading x"),
         ("-ERR Connection timed out", Indeterminate, "ERR Connection timed out"),
-        ("-", Indeterminate, "an error without words"),
+        ("-", Indeterminate, "the server sent an empty error message"),
         ("-NEW \u{202e}x\u{1b}[2J\u{7}", Indeterminate, "NEW \\u{202e}x\\u{1b}[2J\\u{7}"),
         ("!8\r\nNEW x\r\ny", Indeterminate, "NEW x y"),
         ("+OK", Indeterminate, odd),
@@ -144,7 +144,10 @@ async fn a_reply_in_plain_text_to_a_client_with_tls_names_the_other_scheme(
     let server = Fake::start_with_greeting(|| fake::Reply::say("-ERR x"), |_| fake::Reply::Close);
     let node = adapter.open(&server.url().replace("redis:", "rediss:"));
     let error = acquire(&*node).await.expect_err("no TLS");
-    assert_eq!((error.kind(), error.message()), (Indeterminate, "no TLS at this port (use `redis://`)"));
+    assert_eq!(
+        (error.kind(), error.message()),
+        (Indeterminate, "the server does not use TLS on this port (use a `redis://` URL)")
+    );
 }
 
 #[rstest]

@@ -374,7 +374,7 @@ async fn the_masters_of_one_cluster_are_no_nodes_of_their_own() {
     }
     let ended = CommandLine::new(&cluster.servers, "run --wait 3 a").script("true").finish();
     assert_eq!(ended.code, 78, "{ended:?}");
-    assert!(ended.err.contains("a Cluster is one node"), "{ended:?}");
+    assert!(ended.err.contains("must be opened as one node"), "{ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -26,7 +26,10 @@ const BOTH: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 
 /// How many nodes are within their guard, by an error.
 fn waiting(error: &Error) -> usize {
-    error.to_string().matches("s, and may have forgotten locks from before: it votes after 3000 ms").count()
+    error
+        .to_string()
+        .matches("s ago and may have lost earlier locks; it can vote once it has been running for 3000 ms")
+        .count()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,8 +133,8 @@ async fn a_server_that_hides_its_uptime_is_rejected_unless_it_may_vote() {
         let builder = || adapter.manager_of(urls()).max_ttl(MAX_TTL).node_timeout(SOON / 10);
         let error = builder().build().unwrap().lock("a", MAX_TTL).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{error}");
-        let text = "rejected: its server does not reveal how long it has been running: allow its user to call \
-                    INFO, or build with `unknown_uptime_votes()`";
+        let text = "rejected: cannot determine the server's uptime; grant +info to the Redis user; \
+                    to let the server vote anyway, build the manager with `unknown_uptime_votes()`";
         assert!(error.to_string().contains(text), "{error}");
         assert!(eventually(SOON, || everywhere(&servers, "a", None)).await, "its keys are removed");
         let chosen = builder().unknown_uptime_votes().build().unwrap();
@@ -197,7 +200,7 @@ async fn a_reply_that_is_no_answer_does_not_hide_an_uptime() {
         let redlock = builder.unknown_uptime_votes().build().unwrap();
         let error = redlock.try_lock("a", MAX_TTL).await.unwrap_err();
         // The reply may end the connection before that of the request has come.
-        let expected = ["it is not known yet", "replies out of step"];
+        let expected = ["uptime is not known yet", "reply discarded"];
         let error = error.to_string();
         assert!(expected.iter().any(|text| error.contains(text)), "{adapter:?}: {error}");
     }

@@ -143,7 +143,7 @@ async fn a_manager_of_safe_servers_only_rejects_the_others_with_the_reason() {
     let forgets = Server::start();
     let strict = |server| Adapter::RedisRs.manager([server]).safe_servers_only().node_timeout(SOON);
     strict(&durable).build().unwrap().lock("a", TTL).await.unwrap().unlock().await.unwrap();
-    for (server, reason) in [(&evicts, "its eviction policy volatile-lru"), (&forgets, "append-only file")] {
+    for (server, reason) in [(&evicts, "eviction policy volatile-lru"), (&forgets, "append-only file")] {
         let error = strict(server).build().unwrap().lock("a", TTL).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)) && error.to_string().contains(reason), "{error}");
         assert!(eventually(SOON, || server.get("a").is_none()).await);

@@ -185,7 +185,7 @@ fn a_certificate_that_is_not_trusted_is_rejected_with_the_reason() {
             let refused = acquire(&node).await.unwrap_err();
             let text = source(&refused);
             assert_eq!(refused.kind(), BackendErrorKind::Rejected, "{refused}: {text}");
-            assert_eq!(refused.message(), "certificate refused");
+            assert!(refused.message().starts_with("certificate refused ("), "{refused}");
             assert!(text.contains(reason), "{text}");
         }
     });
@@ -200,7 +200,7 @@ fn a_client_without_a_certificate_that_the_server_trusts_is_rejected_with_the_re
             let refused = acquire(&server.open(authority.certificates(client))).await.unwrap_err();
             let text = source(&refused);
             assert_eq!(refused.kind(), BackendErrorKind::Rejected, "{refused}: {text}");
-            assert_eq!(refused.message(), "certificate refused");
+            assert!(refused.message().starts_with("certificate refused ("), "{refused}");
         }
     });
 }

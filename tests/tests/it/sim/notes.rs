@@ -172,7 +172,7 @@ fn who_is_refused_and_has_a_note_learns_of_the_holders() {
         let error = refused.unwrap_err();
         assert_eq!(error.report().unwrap().holder_note(), None);
         assert_eq!(took, ms(3), "one trip");
-        let text = format!("\"x\" is held by another owner, {} (1 attempt; ", lock.token().prefix());
+        let text = format!("\"x\" is held by another client, {} (1 attempt; ", lock.token().prefix());
         assert!(error.to_string().starts_with(&text), "{error}");
         let without: Vec<_> = harness.requests().iter().zip(before).map(|(now, then)| now - then).collect();
 
@@ -183,7 +183,7 @@ fn who_is_refused_and_has_a_note_learns_of_the_holders() {
         let report = error.report().unwrap();
         assert_eq!(report.holder_note(), Some("a\\nb"));
         assert_eq!(report.holder.as_ref().unwrap().prefix, lock.token().prefix());
-        let text = format!("\"x\" is held by another owner, {} (a\\nb) (1 attempt; ", lock.token().prefix());
+        let text = format!("\"x\" is held by another client, {} (a\\nb) (1 attempt; ", lock.token().prefix());
         assert!(error.to_string().starts_with(&text), "{error}");
         let with: Vec<_> = harness.requests().iter().zip(before).map(|(now, then)| now - then).collect();
         assert!(with.iter().zip(without).all(|(with, without)| *with <= without + 1), "{with:?}");
@@ -196,7 +196,7 @@ fn a_holder_without_a_note_is_named_by_its_token() {
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();
         let error = harness.redlock().try_lock("x", s(10)).note(NOTE).await.unwrap_err();
         assert!(error.report().unwrap().holder.is_none(), "{error}");
-        let text = format!("\"x\" is held by another owner, {} (1 attempt; ", lock.token().prefix());
+        let text = format!("\"x\" is held by another client, {} (1 attempt; ", lock.token().prefix());
         assert!(error.to_string().starts_with(&text), "{error}");
     });
 }
@@ -238,7 +238,7 @@ fn a_note_needs_nodes_that_can_store_it() {
     Harness::new(3).test(async |harness| {
         let error = harness.builder_over(Plain).note(NOTE).build().unwrap_err();
         assert!(matches!(&error, ConfigError::NotesUnsupported { node } if node == "node 0"), "{error:?}");
-        assert_eq!(error.to_string(), "the backend of node 0 has no notes");
+        assert_eq!(error.to_string(), "the backend of node 0 does not support notes");
         let redlock = harness.redlock_over(Plain);
         let error = redlock.lock("x", s(10)).note(Note::of_process("x")).await.unwrap_err();
         assert!(

@@ -61,8 +61,8 @@ fn a_node_within_its_guard_says_why_it_has_no_vote_and_keeps_no_key_of_a_lost_ro
         harness.nodes[1].restart_empty();
         harness.sleep(12_000).await;
         let error = guarded(harness).try_lock("x", TTL).await.unwrap_err();
-        let why = "node 1: transient: its server has been running for 12 s, and may have forgotten locks from \
-                   before: it votes after 30 s";
+        let why = "node 1: transient: the server started only 12 s ago and may have lost earlier locks; \
+                   it can vote once it has been running for 30 s";
         assert!(error.to_string().contains(why), "{error}");
         harness.sleep(1_000).await;
         harness.assert_free("x");

@@ -126,7 +126,7 @@ fn a_shared_lock_has_no_fencing_token_and_cannot_be_one_of_several() {
         let permit = redlock.semaphore("exports", 3).lock(s(10)).shared().await;
         assert!(matches!(invalid(permit), InvalidRequest::NotShareable { .. }));
         let plain = harness.redlock_over(Plain).lock("index", s(10)).shared().await;
-        assert_eq!(invalid(plain).to_string(), "the backend of node 0 has no shared locks");
+        assert_eq!(invalid(plain).to_string(), "the backend of node 0 does not support shared locks");
 
         let fencing = harness.builder().fenced().note("who").build().unwrap();
         let before = fencing.lock("index", s(10)).await.unwrap();

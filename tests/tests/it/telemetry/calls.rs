@@ -150,7 +150,7 @@ fn a_server_that_endangers_locks_is_reported_once() {
     });
     assert_eq!(capture.loud(), ["WARN server endangers locks"; 3]);
     let reported = &capture.named("server endangers locks")[0];
-    assert_eq!(reported.get("risk"), "it is a replica, which is no independent node");
+    assert_eq!(reported.get("risk"), "the server is a replica; use an independent primary instead");
 }
 
 #[test]
