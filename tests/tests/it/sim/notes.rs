@@ -331,7 +331,7 @@ fn readers_have_the_note_of_the_last_one_and_a_writer_learns_of_it() {
         assert_eq!(harness.nodes[0].note("x").as_deref(), Some("last"));
         let error = harness.redlock().try_lock("x", s(10)).note(NOTE).await.unwrap_err();
         assert!(
-            error.to_string().starts_with("\"x\" is held by readers, one of them last (1 attempt"),
+            error.to_string().starts_with("\"x\" is held by readers, including last (1 attempt"),
             "{error}"
         );
         first.unlock().await.unwrap();
