@@ -14,18 +14,20 @@
 //! If `Node` does not fit your client library, you can use its parts separately:
 //!
 //! * [`Command`] turns a request into a single Redis command, which your backend sends once.
-//! * [`Reply`] interprets the server's reply as a [vote](Reply::vote) or as a [fencing
-//!   counter](Reply::fenced). [`key_state`] interprets the reply to an inspection.
+//! * [`Reply`] interprets the server's reply as a [vote](Reply::vote), which grants or refuses the request,
+//!   or as a [fencing counter](Reply::fenced). [`key_state`] interprets the reply to [`Command::inspect`].
 //! * [`Dialect`] chooses the commands that acquire and release a lock. It uses Lua scripts, and falls back to
 //!   native commands if the Redis user may not run scripts.
-//! * [`SideKey`] names the extra keys that store a lock's fencing counter, note and readers. Requests that
-//!   need an extra key always use a script, because they must access both keys atomically. The Redis user
-//!   needs access to both keys, and fencing tokens also require the `TIME` command.
+//! * [`SideKey`] names the extra keys that store a lock's fencing counter, its [note](crate::node::Note) (a
+//!   text that describes the holder) and the readers of a shared lock. Requests that need an extra key always
+//!   use a script, because they must access the lock's key and the extra key atomically. The Redis user needs
+//!   access to both keys, and fencing tokens also require the `TIME` command.
 //! * [`classify`] takes an error reply and tells you whether a retry can help and whether to reconnect. Use
 //!   [`classify_setup`] for errors from `AUTH`, `HELLO` and `SELECT`.
 //! * [`ServerProbe`] finds out which server a connection leads to and how long that server has been running.
-//!   The lock manager uses this to count a server only once if two nodes lead to it, and to enforce the
-//!   restart guard.
+//!   The lock manager uses the server's identity to count the server only once if two nodes lead to it. The
+//!   uptime is for the restart guard, which ignores the votes of a recently restarted server, because that
+//!   server may have lost its locks.
 //! * [`Watcher`] uses a dedicated connection to notify waiting calls when a lock is released.
 
 mod call;

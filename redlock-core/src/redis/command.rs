@@ -55,7 +55,7 @@ pub struct Command<'a> {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 #[allow(clippy::exhaustive_enums, reason = "whoever sends it has to know each kind")]
 pub enum Argument<'a> {
-    /// A string, such as a script, a key, a token or a keyword of the command.
+    /// A string, such as a script, a key, a lock token or a keyword of the command.
     Text(&'a str),
     /// An extra key that belongs to a lock, such as its fencing counter. Send it as one string, which you get
     /// from `to_string` or by concatenating its [parts](SideKey::parts).
@@ -85,8 +85,9 @@ impl Removal {
 impl<'a> Command<'a> {
     /// Returns the command that acquires a lock.
     ///
-    /// The server replies 1 if the token now holds every key. It replies 0 if it refuses the request, for
-    /// example because another token holds a key. Interpret the reply with [`Reply::vote`].
+    /// The server replies 1 if every key is now held with the request's lock token. The server replies 0 if
+    /// it refuses the request, for example because a key is held with another lock token. Interpret the reply
+    /// with [`Reply::vote`].
     #[must_use]
     pub fn acquire(request: &Acquire<'a>) -> Self {
         let script = of(request.resources, &scripts::ACQUIRE_ONE, &scripts::ACQUIRE);
@@ -112,8 +113,8 @@ impl<'a> Command<'a> {
 
     /// Returns the command that extends a lock.
     ///
-    /// The server replies 1 if the token held every key, and 0 otherwise. After a reply of 1, no key expires
-    /// before the requested TTL has passed. Interpret the reply with [`Reply::vote`].
+    /// The server replies 1 if the request's lock token held every key, and 0 otherwise. After a reply of 1,
+    /// no key expires before the requested TTL has passed. Interpret the reply with [`Reply::vote`].
     #[must_use]
     pub fn extend(request: &Extend<'a>) -> Self {
         let script = of(request.resources, &scripts::EXTEND_ONE, &scripts::EXTEND);
@@ -125,8 +126,8 @@ impl<'a> Command<'a> {
         )
     }
 
-    /// Returns the command that makes the token's keys expire within the TTL. The server replies 1 if every
-    /// key held the token, and 0 otherwise.
+    /// Returns the command that shortens a lock, so that its keys expire within the requested TTL. The server
+    /// replies 1 if the request's lock token held every key, and 0 otherwise.
     #[must_use]
     pub fn shorten(request: &Shorten<'a>) -> Self {
         let arguments = [Some(text(request.token)), Some(ms(request.ttl)), None];
@@ -136,8 +137,8 @@ impl<'a> Command<'a> {
 
     /// Returns the command that releases a lock.
     ///
-    /// The server replies 1 if the token held every key and has now released them all. Otherwise it replies
-    /// 0.
+    /// The server replies 1 if the request's lock token held every key, and 0 otherwise. In both cases, the
+    /// server releases the keys that this lock token held.
     #[must_use]
     pub fn release(request: &Release<'a>) -> Self {
         let script = of(request.resources, &scripts::RELEASE_ONE, &scripts::RELEASE);
@@ -145,7 +146,7 @@ impl<'a> Command<'a> {
         plain.or_of_reader(request.shared, &scripts::READ_NO_MORE, READERS)
     }
 
-    /// Returns the command that transfers a lock from an old token to a new token.
+    /// Returns the command that transfers a lock from an old lock token to a new lock token.
     ///
     /// The server replies 1 if the new token now holds every key for at least the requested TTL. It replies 0
     /// if any key held neither token. Interpret the reply with [`Reply::vote`].
@@ -158,8 +159,9 @@ impl<'a> Command<'a> {
 
     /// Returns the command that acquires a lock and advances its fencing counters.
     ///
-    /// If the token now holds every key, the server replies with the highest of the keys' counters. It
-    /// replies 0 if another token holds a key. Interpret the reply with [`Reply::fenced`].
+    /// If the request's lock token now holds every key, the server replies with the highest of the keys'
+    /// fencing counters. The server replies 0 if another lock token holds a key. Interpret the reply with
+    /// [`Reply::fenced`].
     #[must_use]
     pub fn acquire_fenced(request: &AcquireFenced<'a>) -> Self {
         let script = of(request.resources, &scripts::ACQUIRE_FENCED_ONE, &scripts::ACQUIRE_FENCED);
@@ -170,8 +172,8 @@ impl<'a> Command<'a> {
 
     /// Returns the command that raises a lock's fencing counters to at least the requested fencing token.
     ///
-    /// If the lock's token holds every key, the server replies with the highest of the keys' counters.
-    /// Otherwise it replies 0. Interpret the reply with [`Reply::fenced`].
+    /// If the request's lock token holds every key, the server replies with the highest of the keys'
+    /// counters. Otherwise it replies 0. Interpret the reply with [`Reply::fenced`].
     #[must_use]
     pub fn raise(request: &Raise<'a>) -> Self {
         let script = of(request.resources, &scripts::RAISE_ONE, &scripts::RAISE);
@@ -182,8 +184,9 @@ impl<'a> Command<'a> {
 
     /// Returns the command that makes new readers wait, so that they cannot starve a waiting writer.
     ///
-    /// The command holds back readers only for keys that currently have readers. A TTL of zero ends the
-    /// owner's hold. The server replies 1.
+    /// For the request's TTL, the server refuses new shared locks on those keys that currently have readers.
+    /// A TTL of zero cancels an earlier request that had the same [`owner`](HoldBack::owner). The server
+    /// replies 1 in both cases.
     #[must_use]
     pub fn hold_back(request: &HoldBack<'a>) -> Self {
         let owner = request.owner.map_or(word(""), text);
@@ -192,10 +195,11 @@ impl<'a> Command<'a> {
         Self { beside: &[SideKind::Waits], ..eval }
     }
 
-    /// Returns the command that writes or removes a holder's note.
+    /// Returns the command that writes or removes a [`Note`], the text that describes a lock's holder.
     ///
-    /// The server stores the note for every key that the token holds. If the request has no note, the server
-    /// removes the token's notes instead. It replies 1 in both cases.
+    /// The server stores the note for every key that the request's lock token holds. If the request has no
+    /// note, the server instead removes the notes that were written with this lock token. The server replies
+    /// 1 in both cases.
     #[must_use]
     pub fn annotate(request: &Annotate<'a>) -> Self {
         let Annotate { token, shared, .. } = request;
@@ -209,10 +213,10 @@ impl<'a> Command<'a> {
     ///
     /// The server replies with an array that has one entry for each key. Each entry is itself an array:
     ///
-    /// * The first element is the start of the key's value, or nil if the key does not exist.
+    /// * The first element is the first 8 bytes of the key's value, or nil if the key does not exist.
     /// * The second element is the key's remaining TTL in milliseconds.
-    /// * The third element is the value of the note's key, or nil. It is present only if the request [asks
-    ///   for notes](Inspect::with_notes).
+    /// * The third element is the value of the [extra key](SideKey::note) that stores the holder's [`Note`],
+    ///   or nil. This element is present only if the request [asks for notes](Inspect::with_notes).
     ///
     /// Pass these elements to [`key_state`](super::key_state).
     #[must_use]
@@ -230,9 +234,10 @@ impl<'a> Command<'a> {
 
     /// Returns the command that asks a server for its identity, role, uptime and settings.
     ///
-    /// Pass the keys of the lock request that the command accompanies, so that any Redis user that may
-    /// acquire the lock may also run this command. The server reports its details only if the user may call
-    /// `INFO`. Otherwise it replies with nil or with the reason for the refusal.
+    /// Pass the keys of the lock request that the command accompanies. The server checks a script's keys
+    /// against the Redis user's ACL, so with these keys, a user that may run the acquire script may also run
+    /// this command. The server reports its details only if the user may call `INFO`. Otherwise the reply
+    /// starts with `refused:`, followed by the reason.
     ///
     /// [`ServerProbe::question`](super::ServerProbe::question) sends this command and parses the reply for
     /// you.
@@ -393,8 +398,9 @@ impl<'a> Command<'a> {
 
     /// Returns `true` if `reply` is a possible reply to this command.
     ///
-    /// If it is not, fail the request with [`Reply::unexpected`] and replace the connection. Later replies on
-    /// that connection may belong to other requests.
+    /// If this method returns `false`, fail the request with [`Reply::unexpected`] and replace the
+    /// connection. The reply may have been meant for another request, and then later replies on that
+    /// connection would be mismatched too.
     #[must_use]
     pub fn accepts(&self, reply: &Reply) -> bool {
         self.shape.has(reply)

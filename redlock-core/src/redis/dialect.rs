@@ -24,9 +24,10 @@ use crate::{
 ///
 /// When the server first denies the script, that acquire request fails with a
 /// [`Transient`](crate::BackendErrorKind::Transient) error. The next request uses native commands. The failed
-/// request is not resent, because its release may already be queued, and the resent request would then leave
-/// a key behind. A denied release is resent immediately with another command. That is safe because its token
-/// is never used again.
+/// request is not resent, because the lock manager may already have queued a release for the same lock token.
+/// A resent acquire would run after that release and leave a key behind. A denied release is resent
+/// immediately with another command. A late release is safe, because it only removes a key that holds its
+/// lock token, and that lock token is never used again.
 #[derive(Debug, Default)]
 pub struct Dialect {
     only_scripts: bool,
@@ -50,15 +51,17 @@ impl Dialect {
         Self { only_scripts: true, ..Self::default() }
     }
 
-    /// Sends an acquire request through `send`, and returns the server's vote.
+    /// Sends an acquire request through `send`, and returns whether the server granted the lock.
     ///
-    /// `send` must send its command at most once, when its future is first polled, and return the reply. It
-    /// may return an error instead of a reply that the command does not [accept](Command::accepts). The
-    /// closure after `request` is never called, so you can pass `|| 0`.
+    /// `send` must send the given command at most once, when the returned future is first polled. That future
+    /// must resolve to the server's reply. If [`Command::accepts`] returns `false` for the reply, the future
+    /// can resolve to an error instead. The closure after `request` is never called, so you can pass `|| 0`.
     ///
     /// # Errors
     ///
-    /// * Errors from `send` are returned unchanged, unless they trigger the fallback.
+    /// * Errors from `send` are returned unchanged, unless the server denied the command and the lock is an
+    ///   exclusive lock on a single resource. The next two items cover that case. A dialect from
+    ///   [`Dialect::scripts`] makes no such exception.
     /// * The error is [`Transient`](crate::BackendErrorKind::Transient) if the server denied the script, but
     ///   the next request can use native commands.
     /// * The error is [`Rejected`](crate::BackendErrorKind::Rejected) if the Redis user may use neither
@@ -112,7 +115,8 @@ impl Dialect {
     ///
     /// # Errors
     ///
-    /// * Errors from `send` are returned unchanged, unless another command can be tried.
+    /// * Errors from `send` are returned unchanged, unless the server denied the command and another release
+    ///   command can be tried.
     /// * The error is [`Rejected`](crate::BackendErrorKind::Rejected) if the server denies every command.
     /// * The error is [`Indeterminate`](crate::BackendErrorKind::Indeterminate) if the reply does not match
     ///   the command.

@@ -43,7 +43,8 @@ impl From<ServerError> for BackendError {
 ///
 /// A `MOVED` or `ASK` reply shows that the server belongs to a Cluster. A backend for standalone servers does
 /// not follow these redirections, so retrying cannot help. The user must open the whole Cluster as one node
-/// instead. Pass instructions for doing so as `how_to_open_it`, and they are appended to the message.
+/// instead. Pass instructions for doing so as `how_to_open_it`. This function appends the instructions to the
+/// error's message.
 ///
 /// # Examples
 ///
@@ -55,8 +56,9 @@ impl From<ServerError> for BackendError {
 /// assert_eq!(of_single_server(moved, "open_cluster").kind(), BackendErrorKind::Rejected);
 /// ```
 ///
-/// A `CROSSSLOT` error also becomes [`Rejected`](BackendErrorKind::Rejected). Its message suggests a hash
-/// tag, because opening the Cluster would not help. All other errors are returned unchanged.
+/// A `CROSSSLOT` error also becomes [`Rejected`](BackendErrorKind::Rejected). Its message suggests a common
+/// hash tag instead, because a Cluster refuses keys from different slots in one command, however the Cluster
+/// is opened. All other errors are returned unchanged.
 #[must_use]
 pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendError {
     let code = error.message().split(' ').next().unwrap_or_default();
@@ -126,8 +128,9 @@ pub fn classify(line: &str) -> ServerError {
 /// Classifies an error reply that arrives while a connection is being set up.
 ///
 /// Use this function for replies to `AUTH`, `HELLO` and `SELECT`, and for an error that the server sends as
-/// soon as you connect. It differs from [`classify`] only for unrecognized errors. They are
-/// [`Transient`](BackendErrorKind::Transient) here, because no lock request has been sent yet.
+/// soon as you connect. This function differs from [`classify`] only for unrecognized errors. They are
+/// [`Transient`](BackendErrorKind::Transient) instead of [`Indeterminate`](BackendErrorKind::Indeterminate),
+/// because no lock request has been sent yet, so no key can have changed.
 ///
 /// # Examples
 ///
@@ -172,7 +175,9 @@ pub fn refuses_certificate(text: &str) -> bool {
 /// Returns advice for a certificate that OpenSSL accepts but rustls refuses, given the text of rustls's
 /// error.
 ///
-/// The `openssl` command creates such certificates by default. Returns `None` for any other error.
+/// There is advice for two cases: a CA certificate that the server uses as its own, and an X.509 version 1
+/// certificate. The `openssl` command creates such certificates by default. This function returns `None` for
+/// any other error.
 ///
 /// # Examples
 ///

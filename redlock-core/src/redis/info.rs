@@ -36,8 +36,8 @@ pub struct ServerAnswer {
 impl ServerAnswer {
     /// Parses a server's reply to [`Command::server_info`](super::Command::server_info).
     ///
-    /// Take `asked` just before you send the command, and `answered` just after the reply arrives. A field
-    /// that is missing from the reply is treated as unknown.
+    /// `asked` is the time just before you sent the command, and `answered` is the time just after the reply
+    /// arrived. A field that is missing from the reply is treated as unknown.
     #[must_use]
     pub fn parse(reply: &[u8], asked: Instant, answered: Instant) -> Self {
         let text = String::from_utf8_lossy(reply);

@@ -50,7 +50,7 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
     /// * Preserve the order of commands. When the future is first polled, add the command to a single FIFO
     ///   queue for the connection.
     /// * If the client library buffers commands that it cannot send yet, discard the command after `timeout`.
-    ///   Other client libraries may ignore `timeout`.
+    ///   If the client library has no such buffer, you can ignore `timeout`.
     ///
     /// # Errors
     ///
@@ -60,7 +60,7 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
     ///
     /// # Cancellation
     ///
-    /// The node drops the future when it no longer needs the reply.
+    /// The node drops the future when the reply is no longer needed, for example after a timeout.
     fn send(
         &mut self,
         packed: Self::Packed,
@@ -75,13 +75,14 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
 
     /// Returns `true` if the connection is already known to be closed, for example by the server.
     ///
-    /// The node then reconnects before it sends the next command, unless the caller manages the connection.
-    /// The default implementation returns `false`.
+    /// The node then reconnects before it sends the next command, unless the connection was passed to
+    /// [`Node::over`](super::Node::over). The default implementation returns `false`.
     fn is_closed(&self) -> bool {
         false
     }
 
-    /// Tells a caller-managed connection that its replies may no longer match their requests.
+    /// Tells a connection that was passed to [`Node::over`](super::Node::over) that its replies may no longer
+    /// match their requests.
     ///
     /// The node calls this method after an unexpected reply, and the implementation should reconnect if it
     /// can. The default implementation does nothing. The method is not called for connections that the node
@@ -125,7 +126,8 @@ pub enum LeadsTo {
     /// may support different native commands.
     Cluster,
     /// The backend cannot tell what the connection leads to. The node treats Cluster redirections as
-    /// temporary errors, and may fall back to native commands.
+    /// temporary errors. If the Redis user may not run scripts, the node falls back to native commands, as
+    /// [`Dialect`] describes.
     Unknown,
 }
 

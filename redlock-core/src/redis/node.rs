@@ -43,8 +43,8 @@ use crate::{
 /// # Connections
 ///
 /// Each tokio runtime gets a separate connection, because a connection stalls while its runtime is blocked
-/// and closes when its runtime shuts down. Callers on other runtimes share one more connection. Clones of a
-/// node share all of these connections.
+/// and closes when its runtime shuts down. All callers outside tokio, for example on smol, share one more
+/// connection. Clones of a node share all of these connections.
 pub struct Node<C: ClientConnection> {
     links: Arc<PerRuntime<Link<C>>>,
     name: Option<Arc<str>>,
@@ -56,8 +56,8 @@ impl<C: ClientConnection> Node<C> {
     /// The node calls `connect` when it sends its first request, and again whenever it has to reconnect.
     ///
     /// `tracking` lets the node [watch](LockBackend::watch) keys, so that waiting calls are notified when a
-    /// lock is released. If you pass `None`, waiting calls get no notifications from this server and rely on
-    /// their retry delay.
+    /// lock is released. If you pass `None`, waiting calls get no notifications from this server and try
+    /// again only when their retry delay ends.
     pub fn server(connect: Connect<C>, tracking: Option<Tracking<C>>) -> Self {
         Self::with(move || {
             Link::new(
@@ -71,8 +71,8 @@ impl<C: ClientConnection> Node<C> {
     /// Creates a single node for a whole Redis Cluster.
     ///
     /// The connection that `connect` returns must route each command to the right server. The node always
-    /// uses scripts, because the Cluster's servers may support different native commands. It cannot watch
-    /// keys or report an uptime.
+    /// uses scripts, because the Cluster's servers may support different native commands. The node cannot
+    /// watch keys or report an uptime.
     pub fn cluster(connect: Connect<C>) -> Self {
         Self::with(move || Link::new(connect.clone(), LeadsTo::Cluster, None))
     }
@@ -80,8 +80,9 @@ impl<C: ClientConnection> Node<C> {
     /// Creates a node that uses a connection that the caller manages.
     ///
     /// The node never replaces `connection`, so reconnecting is up to the caller or the client library. The
-    /// connection could lead to a different server at any time. The node therefore does not probe the server,
-    /// and cannot report its identity or uptime. It cannot watch keys either.
+    /// node does not see such a reconnection, so the connection could lead to a different server at any time.
+    /// The node therefore does not ask the server for its identity or uptime, and cannot report them. The
+    /// node cannot watch keys either.
     pub fn over(connection: C, leads_to: LeadsTo) -> Self {
         Self::with(move || Link::over(connection.clone(), leads_to))
     }
@@ -232,8 +233,9 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         .await
     }
 
-    /// Waits until the keys may be free. The request is rejected unless the node was created by
-    /// [`Node::server`] with a [`Tracking`].
+    /// Waits until the keys are released or expire. Success is only a hint to retry, as
+    /// [`Watcher::watch`](super::Watcher::watch) explains. The request is rejected unless the node was
+    /// created by [`Node::server`] with a [`Tracking`].
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
         let link = self.link();
         match (&link.watcher, C::runtime()) {
@@ -248,7 +250,8 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         self.link().timed_out(timeout)
     }
 
-    /// Returns `true` once the node has connected. A caller-managed connection always counts as connected.
+    /// Returns `true` once the node has connected. A node created by [`Node::over`] always counts as
+    /// connected.
     fn has_connected(&self) -> bool {
         self.link().has_connected()
     }
@@ -257,8 +260,8 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         self.name.as_deref()
     }
 
-    /// Returns what the server has reported about itself. Only a node created by [`Node::server`] probes its
-    /// server.
+    /// Returns what the server has reported about itself. Only a node created by [`Node::server`] asks its
+    /// server for these details.
     fn server(&self) -> Option<Arc<ServerInfo>> {
         self.link().server(|server| server.info())
     }

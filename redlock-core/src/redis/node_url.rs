@@ -134,7 +134,8 @@ pub enum InvalidUrl {
     Unencoded,
     /// The URL has a user name without a password, or a password without a `:` before it.
     ///
-    /// Client libraries would silently connect as the `default` user instead.
+    /// With such a URL, client libraries would silently ignore the credentials and connect as the `default`
+    /// user.
     #[error("the user name has no password; write user:password@host or :password@host")]
     NoPassword,
     /// The host is missing or invalid.
@@ -151,8 +152,8 @@ pub enum InvalidUrl {
     Path,
     /// The query contains a parameter that the client library would ignore.
     ///
-    /// The value is the parameter's name if it is a well-known name such as `db`. Other names are withheld,
-    /// because they could be part of a password.
+    /// The field holds the parameter's name if that name is well known, such as `db`. For any other name the
+    /// field is `None`, because the name could be part of a password.
     #[error(
         "the query contains {}, which is not supported; use scheme://user:password@host:port/database",
         .0.map_or_else(|| "an unknown parameter".to_owned(), |name| format!("the parameter `{name}`"))

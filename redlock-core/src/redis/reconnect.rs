@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 ///   [`is_silent`](Self::is_silent) tells you to replace the connection.
 /// * **Reconnection storms.** Clients must not flood a server that closes every connection, but they should
 ///   find a restarted server quickly. [`begin`](Self::begin) therefore spaces out connection attempts with a
-///   backoff that grows from 50 ms to 500 ms. The backoff is reset once a connection has worked for 1 s.
+///   backoff that starts at 50 ms and doubles with each attempt, up to 500 ms. The backoff is reset once a
+///   connection has worked for 1 s.
 ///
 /// # Examples
 ///
@@ -49,7 +50,7 @@ impl Reconnect {
         Self::default()
     }
 
-    /// Records a connection attempt, and returns how long to wait before you start it.
+    /// Records a connection attempt, and returns how long to wait before you start the attempt.
     ///
     /// The backoff for the next attempt counts from the end of that wait.
     ///
@@ -64,7 +65,8 @@ impl Reconnect {
         delay
     }
 
-    /// Records that a new connection is ready. Requests that timed out earlier do not count against it.
+    /// Records that a new connection is ready. Requests that timed out earlier no longer make
+    /// [`is_silent`](Self::is_silent) return `true`.
     pub fn connected(&mut self) {
         self.silent_since = None;
     }
@@ -101,9 +103,9 @@ impl Reconnect {
 
     /// Returns `true` if the backoff has passed, so that a connection attempt could start immediately.
     ///
-    /// Check this before you close a working connection because of
-    /// [`Connection::Replace`](crate::redis::Connection::Replace). If it returns `false`, keep the connection
-    /// for now, so that requests do not have to wait for the backoff.
+    /// Call this method before you close a working connection because of
+    /// [`Connection::Replace`](crate::redis::Connection::Replace). If this method returns `false`, keep the
+    /// connection for now, so that requests do not have to wait for the backoff.
     #[must_use]
     pub fn may_begin(&self, now: Instant) -> bool {
         self.delay(now).is_zero()

@@ -145,8 +145,8 @@ impl Reply {
     /// Interprets the reply as a vote with a fencing counter.
     ///
     /// Use this method for replies to [`Command::acquire_fenced`](super::Command::acquire_fenced) and
-    /// [`Command::raise`](super::Command::raise). A reply of 0 refuses the request. A number from 1 to 2^53 -
-    /// 1 grants the request, and is the highest fencing counter of the lock's keys.
+    /// [`Command::raise`](super::Command::raise). A reply of 0 refuses the request. A number from 1 to
+    /// `2^53 - 1` grants the request. That number is the highest fencing counter of the lock's keys.
     ///
     /// # Errors
     ///
@@ -196,8 +196,8 @@ impl Reply {
 
     /// Returns the error for a reply that does not match its command.
     ///
-    /// Such a reply may belong to another request or come from a proxy. The command may still have taken
-    /// effect, so the error is [`Indeterminate`](BackendErrorKind::Indeterminate).
+    /// Such a reply may belong to another request or come from a proxy. The reply does not show whether the
+    /// command took effect, so the error is [`Indeterminate`](BackendErrorKind::Indeterminate).
     #[must_use]
     pub fn unexpected() -> BackendError {
         BackendError::new(BackendErrorKind::Indeterminate, "the server sent a reply of an unexpected type")
@@ -231,9 +231,11 @@ impl Shape {
 
 /// Builds a [`KeyState`] from one entry of the reply to [`Command::inspect`](super::Command::inspect).
 ///
-/// * `value` is the start of the key's value, or `None` if the key does not exist.
+/// * `value` is the first 8 bytes of the key's value, or `None` if the key does not exist.
 /// * `ttl` is the key's remaining TTL in milliseconds. It is negative if the key has no expiry.
-/// * `note` is the value of the note's key, if you read it. A note that another holder wrote is ignored.
+/// * `note` is the value of the [extra key](super::SideKey::note) that stores the holder's
+///   [note](crate::node::Note), or `None` if that key does not exist or you did not read it. A note that
+///   another holder wrote is ignored.
 ///
 /// # Examples
 ///

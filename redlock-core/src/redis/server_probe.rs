@@ -13,13 +13,15 @@ use crate::{
 
 /// Finds out and remembers the identity, role and uptime of the server behind a backend's connection.
 ///
-/// Use it to implement [`LockBackend::server`](crate::LockBackend::server) and
+/// Use this type to implement [`LockBackend::server`](crate::LockBackend::server) and
 /// [`LockBackend::uptime`](crate::LockBackend::uptime). Wrap each request that can grant a lock in
-/// [`along_with`](Self::along_with). The first request on each connection then also sends a probe, without an
-/// extra round trip. If the probe gets no reply, a later request sends it again.
+/// [`along_with`](Self::along_with). The first request on each connection then also sends a probe, which is a
+/// command that reads the server's `INFO`. The probe travels with the request, so it needs no extra round
+/// trip. If the probe gets no reply, a later request sends another probe.
 ///
-/// A new connection may lead to a different or restarted server, so the backend must number its connections.
-/// The first connection is number 1, and 0 means that the backend has not connected yet.
+/// A new connection may lead to a different or restarted server, so an answer is valid only for the
+/// connection on which it arrived. The backend must number its connections, so that `ServerProbe` can tell
+/// them apart. The first connection is number 1, and 0 means that the backend has not connected yet.
 #[derive(Debug)]
 pub struct ServerProbe {
     /// The last connection, or the first one before it is made.
@@ -27,7 +29,7 @@ pub struct ServerProbe {
 }
 
 impl ServerProbe {
-    /// Creates a probe that knows nothing about the server yet.
+    /// Creates a `ServerProbe` that knows nothing about the server yet.
     #[must_use]
     pub fn new() -> Self {
         Self { last: Mutex::new((1, Arc::default())) }
@@ -46,17 +48,20 @@ impl ServerProbe {
     ///
     /// * The error is [`Rejected`](crate::BackendErrorKind::Rejected) if the server does not report its
     ///   uptime.
-    /// * The error is [`Transient`](crate::BackendErrorKind::Transient) if the server has not replied to a
-    ///   probe yet. The next request then sends a probe.
+    /// * The error is [`Transient`](crate::BackendErrorKind::Transient) if the server has not yet replied to
+    ///   a [probe](Self::question), the command that asks for its uptime. The next request then sends a
+    ///   probe.
     pub fn uptime(&self, connection: u64, now: Instant) -> Result<Duration, BackendError> {
         self.over(connection).uptime(now)
     }
 
-    /// Returns how long a request with this timeout may wait for the probe's reply, counted from the
-    /// request's start.
+    /// Returns how long a request with this timeout may wait for the reply to a [probe](Self::question),
+    /// counted from the request's start.
     ///
-    /// The result is 7/8 of `timeout`. If the request waited for its whole timeout, a slow probe would make
-    /// it fail even though the server had granted the lock.
+    /// The result is `timeout - timeout / 8`, for example 70 ms for a timeout of 80 ms.
+    /// [`along_with`](Self::along_with) returns only when both the request and the probe have finished. If
+    /// the probe could take the whole timeout, a slow probe would make the request time out even though the
+    /// server had granted the lock.
     #[must_use]
     pub fn patience(timeout: Duration) -> Duration {
         timeout - timeout / 8
@@ -64,12 +69,13 @@ impl ServerProbe {
 
     /// Sends a probe through `send`, and returns what the server reports about itself.
     ///
-    /// Call this method from the `ask` closure of [`along_with`](Self::along_with). It returns `None` if the
-    /// reply contains no information.
+    /// Call this method from the `ask` closure of [`along_with`](Self::along_with). This method returns
+    /// `Ok(None)` if the server's reply is not a string, for example nil. Such a reply has no `INFO` fields
+    /// to parse, so the server's identity, role and uptime stay unknown.
     ///
-    /// The probe is a script that calls `INFO`. It carries the `keys` of the lock request, so that proxies
-    /// can route it. Some servers forbid `INFO` in scripts but may allow the user to call it directly. In
-    /// that case, a plain `INFO` command follows.
+    /// The probe is a script that calls `INFO`. The script carries the `keys` of the lock request, because
+    /// proxies route commands by key. If the server forbids `INFO` in scripts, or the Redis user may not run
+    /// scripts, this method then sends a plain `INFO` command.
     ///
     /// `clock` returns the current time, and `is_connected` returns whether the backend currently has a
     /// connection. `send` must send its command only once.
@@ -77,8 +83,8 @@ impl ServerProbe {
     /// # Errors
     ///
     /// Returns the errors of `send`. A refused connection or refused credentials are reported as
-    /// [`Transient`](crate::BackendErrorKind::Transient), because they do not show whether the server would
-    /// answer the probe.
+    /// [`Transient`](crate::BackendErrorKind::Transient), because the probe never reached the server, and a
+    /// later probe could still get an answer.
     pub async fn question<'a, A>(
         &self,
         keys: &'a Resources,
@@ -93,24 +99,27 @@ impl ServerProbe {
         server.question(keys, clock, is_connected, send).await
     }
 
-    /// Runs a request that can grant a lock, and probes the server at the same time if necessary.
+    /// Runs a request that can grant a lock, and at the same time sends a probe if one is due. A probe asks
+    /// the server for its identity, role and uptime.
     ///
     /// `connection` returns the number of connections that the backend has made so far. `ask` sends the probe
     /// by calling [`question`](Self::question), and must finish within the request's
     /// [`patience`](Self::patience).
     ///
-    /// `request` is polled first, so the probe never gets ahead of it. If the backend reconnects during the
-    /// request, the new connection is probed after the request's reply arrives.
+    /// `request` is polled first, so the probe is never sent before the request. If the backend reconnects
+    /// during the request, the new connection is probed after the request's reply arrives.
     ///
     /// The outcome of a probe determines when the server is probed again:
     ///
-    /// * If the server reported its details, it is probed again after 5 s, because its role or settings may
-    ///   change. This happens only if [`uptime`](Self::uptime) has been called. If the details came from a
-    ///   plain `INFO`, every request then sends a probe, because a proxy could be hiding a restart.
+    /// * If the server reported its details, it is probed again on this connection only if
+    ///   [`uptime`](Self::uptime) has been called. A request then sends a probe once 5 s have passed since
+    ///   the last probe, because the server's role or settings may change. If the details came from a plain
+    ///   `INFO` instead of the script, every request sends a probe. Such a server is often behind a proxy,
+    ///   which keeps the connection open while the server restarts.
     /// * If the server rejected the probe, or `ask` returned `None`, the server is not probed again on this
     ///   connection.
-    /// * If three probes in a row got no reply, probes become less and less frequent. A call to
-    ///   [`uptime`](Self::uptime) resets this backoff.
+    /// * If three probes in a row got no reply, the number of requests between probes doubles with each
+    ///   further probe. A call to [`uptime`](Self::uptime) resets this backoff.
     ///
     /// # Errors
     ///

@@ -4,9 +4,10 @@ use std::fmt;
 
 /// The name of an extra Redis key that stores a resource's fencing counter, note or shared-lock state.
 ///
-/// Format a `SideKey` with `Display` to get the name. The extra keys of the resource `a` are `{a}:fence`,
-/// `{a}:note`, `{a}:read-locks` and `{a}:read-waits`. If the resource's name already contains a `}`, only a
-/// suffix is added: the counter of `{a}:b` is `{a}:b.fence`. Two resources never share an extra key.
+/// A [note](crate::node::Note) is a text that describes the lock's holder. Format a `SideKey` with `Display`
+/// to get the name. The extra keys of the resource `a` are `{a}:fence`, `{a}:note`, `{a}:read-locks` and
+/// `{a}:read-waits`. If the resource's name already contains a `}`, only a suffix is added: the counter of
+/// `{a}:b` is `{a}:b.fence`. Two resources never share an extra key.
 ///
 /// # Examples
 ///
@@ -19,15 +20,16 @@ use std::fmt;
 ///
 /// # Redis Cluster
 ///
-/// The braces form a hash tag, which puts the extra key in the same slot as its resource. This does not work
-/// for a name that contains a `}` but has no valid hash tag, such as `a}b` or `{}a`. For such a name, a
-/// Cluster rejects requests that need both keys with `CROSSSLOT`.
+/// The braces form a hash tag, which puts the extra key in the same slot as its resource. The slots can
+/// differ for a name that contains a `}` but has no valid hash tag, such as `a}b` or `{}a`. For such a name,
+/// a Cluster rejects requests that need both keys with `CROSSSLOT`.
 ///
 /// # Name collisions
 ///
 /// Do not lock a resource whose name is an extra key of another resource, such as `{a}:fence`. No client can
-/// acquire that lock while the counter or note exists. While a client does hold that lock, requests that need
-/// the counter are rejected, or the note is not written.
+/// acquire that lock while the counter or note exists. While a client holds a lock on `{a}:fence`, requests
+/// for a fencing token on `a` are rejected. While a client holds a lock on `{a}:note`, notes for `a` are not
+/// written.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SideKey<'a> {
     resource: &'a str,
@@ -50,7 +52,8 @@ impl<'a> SideKey<'a> {
         Self::new(resource, SideKind::Counter)
     }
 
-    /// Returns the key that stores the note of the resource's holder.
+    /// Returns the key that stores the [note](crate::node::Note), a text that describes the resource's
+    /// holder.
     #[must_use]
     pub fn note(resource: &'a str) -> Self {
         Self::new(resource, SideKind::Note)
@@ -62,7 +65,8 @@ impl<'a> SideKey<'a> {
         Self::new(resource, SideKind::Readers)
     }
 
-    /// Returns the key that exists while a waiting writer holds back new readers of the resource.
+    /// Returns the key that makes the server refuse new shared locks on the resource. A writer that waits for
+    /// an exclusive lock sets this key, so that new readers cannot starve the writer.
     #[must_use]
     pub fn waits(resource: &'a str) -> Self {
         Self::new(resource, SideKind::Waits)

@@ -17,7 +17,7 @@ use crate::{
 /// The settings that let a [`Node`](super::Node) receive release notifications from its server.
 ///
 /// The node watches keys over a dedicated RESP3 connection, and sends `CLIENT TRACKING ON` itself.
-/// [`Watcher`] explains how this works.
+/// [`Watcher`] explains how the notifications work.
 #[derive(Clone)]
 #[allow(clippy::exhaustive_structs, reason = "whoever makes one has to know each field")]
 pub struct Tracking<C> {
@@ -25,7 +25,8 @@ pub struct Tracking<C> {
     /// [`Reports`].
     ///
     /// If the server closes the connection during setup, mark the error as
-    /// [`disconnected`](BackendError::disconnected).
+    /// [`disconnected`](BackendError::disconnected). The node treats such an error as a refusal, and rejects
+    /// watches for 30 s.
     pub connect: Arc<dyn Fn(Reports) -> BoxFuture<Result<C, BackendError>> + Send + Sync>,
     /// The interval at which to poll the watched keys, or `None` to rely on notifications alone.
     ///

@@ -28,14 +28,15 @@ use crate::{
 /// the key's next change.
 ///
 /// A change can be a release or an expiry, but it can also be an extension. The watcher therefore reads the
-/// key again to check that it is free. It skips this check if all watches of the key are
-/// [eager](Watch::eager).
+/// key again to check that it is free. An [eager](Watch::eager) watch completes on the invalidation message
+/// alone, so the watcher skips this check if all watches of the key are eager.
 ///
 /// All watches share the connection and the results of its reads. The watcher closes the connection 10 s
 /// after the last watch ends.
 ///
-/// If the server refuses the connection, the watcher rejects all watches for 30 s before it tries again. If
-/// the server is unreachable, the watcher reconnects with the backoff of [`Reconnect`].
+/// If connecting fails with a [`Rejected`](BackendErrorKind::Rejected) error, for example because the server
+/// does not allow tracking, the watcher rejects all watches for 30 s before it tries again. If the server is
+/// unreachable, the watcher reconnects with the backoff of [`Reconnect`].
 pub struct Watcher {
     connect: Box<dyn Fn(Reports) -> Connecting + Send + Sync>,
     reread: Option<Duration>,
@@ -44,9 +45,10 @@ pub struct Watcher {
 
 /// A connection with `CLIENT TRACKING` enabled, which a [`Watcher`] uses to read keys.
 pub trait TrackedConnection: Send + Sync + 'static {
-    /// Reads the key with `GET`, and returns `true` if it does not exist.
+    /// Reads the key with `GET`, and returns `true` if the key does not exist.
     ///
-    /// Return `false` for a key that is not a string, because such a key also blocks the lock.
+    /// Return `false` if `GET` fails with `WRONGTYPE`. The key then exists but is not a string, and such a
+    /// key also blocks the lock.
     ///
     /// # Errors
     ///
@@ -92,8 +94,8 @@ impl Watcher {
     /// Creates a watcher that calls `connect` whenever it needs a connection.
     ///
     /// `connect` must authenticate, enable tracking, and arrange for the server's invalidation messages to
-    /// reach the given [`Reports`]. It must finish within 2 s. It should return a
-    /// [`BackendErrorKind::Rejected`] error if the server does not allow this client to watch keys.
+    /// reach the given [`Reports`]. The future that `connect` returns must finish within 2 s. It should
+    /// return a [`BackendErrorKind::Rejected`] error if the server does not allow this client to watch keys.
     pub fn new(connect: impl Fn(Reports) -> Connecting + Send + Sync + 'static) -> Self {
         Self::with(Box::new(connect), None)
     }
@@ -113,9 +115,15 @@ impl Watcher {
         Self { connect, reread, state: Mutex::default() }
     }
 
-    /// Waits until the requested keys may be free.
+    /// Waits until the requested keys are released or expire, or returns without waiting for a change if they
+    /// are already free.
     ///
-    /// The watcher runs its connection in a task on `runtime`.
+    /// Success is only a hint to retry. Another client can acquire the keys first, and an
+    /// [eager](Watch::eager) watch, which does not read a changed key again, also completes when the lock is
+    /// extended. A [reader's watch](Watch::shared) instead waits until no waiting writer blocks new readers
+    /// of the keys.
+    ///
+    /// The watcher runs its connection in a task that it spawns on the async runtime `runtime`.
     ///
     /// # Errors
     ///
