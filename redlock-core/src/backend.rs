@@ -28,9 +28,9 @@ pub use self::requests::{
 ///
 /// Implement this trait, with [`async_trait`](macro@async_trait), to use a client library or a data store
 /// that has no adapter yet. `redlock-redis-rs` implements it for redis-rs, and
-/// [`MemoryBackend`](crate::MemoryBackend) implements it in memory for tests. The lock manager counts the
-/// votes, retries and tracks each lock's validity. A backend only sends requests to its server, which must be
-/// independent of all other nodes.
+/// [`MemoryBackend`](crate::MemoryBackend) implements it in memory for tests. The lock manager counts each
+/// node's grant as a vote, retries failed attempts, and tracks how long each lock is valid. A backend only
+/// sends requests to its server, which must be independent of all other nodes.
 ///
 /// # Contract
 ///
@@ -47,9 +47,10 @@ pub use self::requests::{
 /// * [`extend`](Self::extend) makes those keys expire later.
 /// * [`release`](Self::release) deletes those keys.
 ///
-/// A lock has one key for each resource that it covers. Its *token* is the random value that identifies the
-/// holder. Clauses 1 to 8 describe these three methods. Clauses 5 to 8 also govern the optional requests,
-/// unless a method says otherwise.
+/// A lock has one key for each resource that it covers. The *lock token* is the random value that identifies
+/// the holder. On this page, "token" alone always means the lock token, never a fencing token. Clauses 1 to 8
+/// describe these three methods. Clauses 5 to 8 also govern the optional requests, unless a method says
+/// otherwise.
 ///
 /// ## Clause 1: a key is held by a token
 ///
@@ -64,8 +65,9 @@ pub use self::requests::{
 ///
 /// ## Clause 3: idempotent in the token
 ///
-/// The server may receive the same `acquire` twice, for example after a connection was lost. It must reply
-/// [`AcquireReply::Granted`] both times. The second request must leave the keys' expiry times unchanged.
+/// The server may receive the same `acquire` twice, for example after a connection was lost. If the first
+/// request was granted and the keys still hold its token, the reply to the second must also be
+/// [`AcquireReply::Granted`]. The second request must leave the keys' expiry times unchanged.
 ///
 /// ## Clause 4: extend never shortens
 ///
@@ -75,12 +77,13 @@ pub use self::requests::{
 /// ## Clause 5: in order
 ///
 /// Requests for the same key must take effect in the order in which their futures were first polled, for as
-/// long as the connection lasts. This holds even if an earlier request was dropped or timed out. Otherwise a
-/// release could overtake the acquire that it is meant to undo, and leave the keys behind.
+/// long as the connection lasts. The order must hold even if an earlier request timed out or its future was
+/// dropped. Otherwise a release could overtake the acquire that it is meant to undo, and leave the keys
+/// behind.
 ///
-/// A request may fail to take effect at all, and a request that was never polled must have no effect. A
-/// single connection or a single queue preserves the order, but a connection pool does not. See
-/// [Queues and pools](#queues-and-pools).
+/// This clause does not require every request to take effect. A request whose future was never polled must
+/// have no effect. A single connection or a single queue preserves the order, but a connection pool does not.
+/// See [Queues and pools](#queues-and-pools).
 ///
 /// ## Clause 6: one round trip, at most once
 ///
@@ -88,8 +91,9 @@ pub use self::requests::{
 /// server may have executed, because retrying is the lock manager's job.
 ///
 /// There is one exception. If the server refuses a `release` because it does not know the command, the
-/// backend may send the release again as a different command. It must not do that for an `acquire`, because
-/// the matching release may already have been sent.
+/// backend may send the release again as a different command. The backend must not resend an `acquire` in
+/// this way. The matching release may already have been sent, and an acquire that arrives after it would
+/// leave the keys behind.
 ///
 /// ## Clause 7: bounded by the timeout
 ///
@@ -97,8 +101,8 @@ pub use self::requests::{
 /// the timeout, and must send nothing for that request afterwards. Pass the timeout to your client library,
 /// because some libraries continue with a request after its future is dropped.
 ///
-/// If a request has `caller_enforces_timeout` set, the caller drops its future at the timeout. The backend
-/// then needs no timer of its own, provided that dropping the future really ends the request.
+/// If a request has `caller_enforces_timeout` set, the caller drops the request's future at the timeout. The
+/// backend then needs no timer of its own, provided that dropping the future really ends the request.
 ///
 /// ## Clause 8: classified errors
 ///
@@ -128,14 +132,14 @@ pub use self::requests::{
 /// ## Server identity
 ///
 /// Implement [`server`](Self::server) so that the lock manager can tell when two nodes lead to the same
-/// server. Without it, that server votes twice, and a majority of the nodes may be only a minority of the
-/// servers.
+/// server. Without it, that server votes twice, and a minority of the servers can grant a lock. For example,
+/// if two of three nodes lead to one server, that server alone forms a quorum.
 ///
 /// ### Clause 9: one identity
 ///
-/// Once a server has granted a request, the backend must report the same [`id`](ServerInfo::id) for it over
-/// every connection. Different servers must have different IDs. A backend that cannot determine the ID must
-/// always report `None`.
+/// Once a server has granted a request, the backend must report the same [`id`](ServerInfo::id) for that
+/// server over every connection. Different servers must have different IDs. A backend that cannot determine
+/// the ID must always report `None`.
 ///
 /// ## Release notifications
 ///
@@ -144,29 +148,32 @@ pub use self::requests::{
 ///
 /// ### Clause 10: a watch waits, and misses nothing
 ///
-/// A watch must complete if its keys are free, or if they become free after its first poll and stay free. It
-/// does not matter whether the keys expired or which client deleted them. While the keys are held, watches
-/// must not keep completing, because the waiting client would then run in a busy loop. Only an
-/// [eager](Watch::eager) watch may complete each time a held key changes.
+/// A *watch* is the future that [`watch`](Self::watch) returns. It must complete if its keys are free, or if
+/// they become free after its first poll and stay free. It does not matter whether the keys expired or which
+/// client deleted them. While the keys are held, watches must not keep completing, because the waiting client
+/// would then run in a busy loop. The exception is a watch with [`eager`](Watch::eager) set, which is allowed
+/// to complete each time a held key changes, for example when the lock is extended.
 ///
 /// ## Fencing tokens
 ///
-/// A fencing token is a number that increases with each holder of a lock, so that a data store can reject
-/// late writes. To support [`fenced`](crate::LockRequest::fenced) locks, implement
+/// A fencing token is a number that increases with each holder of a lock, so that a data store can reject a
+/// late write from an earlier holder. To support [`fenced`](crate::LockRequest::fenced) locks, implement
 /// [`acquire_fenced`](Self::acquire_fenced) and [`raise`](Self::raise), and return `true` from
 /// [`can_fence`](Self::can_fence).
 ///
 /// ### Clause 11: counters only grow
 ///
-/// The node keeps a counter for each resource, with a value from 1 to `2^53 - 1`. The counter must outlive
-/// the resource's key. Only `acquire_fenced` and `raise` may change a counter, as their documentation
-/// describes. They must update the counters and the keys in one atomic step.
+/// The node keeps a counter for each resource, from which the fencing tokens are taken. A counter has a value
+/// from 1 to `2^53 - 1`. The counter must outlive the resource's key. Only `acquire_fenced` and `raise` may
+/// change a counter, as their documentation describes. They must update the counters and the keys in one
+/// atomic step.
 ///
 /// ## Restart guard
 ///
 /// A server that restarts may forget its locks and grant them a second time. With
 /// [`max_ttl`](crate::RedlockBuilder::max_ttl), the lock manager does not let such a server vote on new locks
-/// until the forgotten locks have expired. Implement [`uptime`](Self::uptime) to support this guard.
+/// until the forgotten locks have expired. Implement [`uptime`](Self::uptime) to support this *restart
+/// guard*.
 ///
 /// ### Clause 12: an uptime is never too long
 ///
@@ -181,9 +188,9 @@ pub use self::requests::{
 ///
 /// ### Clause 13: a note changes no lock
 ///
-/// Writing or removing a note must not change a lock's keys, and no other request may depend on a note.
-/// `inspect` must show a note only while the token that wrote it holds the key. The note must expire when the
-/// key does.
+/// Writing or removing a note must not change a lock's keys, and no other request may depend on a note. A
+/// note is written for one lock token, and `inspect` must show the note only while the key holds that token.
+/// The note must expire when the key does.
 ///
 /// ## Shared locks
 ///
@@ -201,21 +208,22 @@ pub use self::requests::{
 /// ## Shortening a TTL
 ///
 /// If a lock is released before its [`min_hold`](crate::LockRequest::min_hold) has passed, its keys should
-/// expire when that minimum ends. To support this, implement [`shorten`](Self::shorten) and return `true`
-/// from [`can_shorten`](Self::can_shorten). Unless every node supports it, the keys remain until their TTL
-/// expires.
+/// stay until `min_hold` has passed, and then expire. To support this, implement [`shorten`](Self::shorten)
+/// and return `true` from [`can_shorten`](Self::can_shorten). If any node does not support `shorten`, the
+/// keys remain on all nodes until their TTL expires.
 ///
 /// ### Clause 15: shortening is never early
 ///
 /// `shorten` must make each key that holds the token expire `ttl` from now, and no sooner. It must not change
-/// a key that would expire sooner anyway, or a key that holds another token. For a shared lock, it must
-/// affect only the reader with that token.
+/// a key that would expire sooner anyway, or a key that holds another token. For a shared lock, `shorten`
+/// must affect only the reader with that token.
 ///
 /// ## Transferring a lock
 ///
-/// Implement [`replace`](Self::replace) so that [`Redlock::from_parts`](crate::Redlock::from_parts) can take
-/// over a lock, for example from another process. This ability has no clause of its own, but three of the
-/// required clauses apply to it:
+/// Implement [`replace`](Self::replace) so that [`Redlock::from_parts`](crate::Redlock::from_parts) can
+/// become the holder of an existing lock, for example one that another process acquired. `replace` swaps the
+/// lock token in the keys for a new one. This ability has no clause of its own, but three of the required
+/// clauses apply to it:
 ///
 /// * Clause 2: `replace` must atomically change either all of the keys or none.
 /// * Clause 3: repeating a `replace` with the same new token must succeed.
@@ -225,7 +233,8 @@ pub use self::requests::{
 /// ## Inspecting keys
 ///
 /// Implement [`inspect`](Self::inspect) so that [`Redlock::inspect`](crate::Redlock::inspect) can report who
-/// holds a lock. The lock manager also uses it to decide whether to retry after a failed attempt.
+/// holds a lock. The lock manager also calls the backend's `inspect` to decide whether to retry after a
+/// failed attempt.
 ///
 /// ## Connection details
 ///
@@ -236,9 +245,9 @@ pub use self::requests::{
 /// # Wrapping another backend
 ///
 /// A wrapper must forward every method, not only the three required ones. The default methods compile without
-/// a warning, but they turn off the check that each server votes only once, the restart guard and all
-/// optional features. Put `#[deny(clippy::missing_trait_methods)]` on the implementation to catch a missing
-/// method. `examples/wrapper.rs` in the repository is a complete wrapper.
+/// a warning, but they turn off the [restart guard](#restart-guard), the check that each server votes only
+/// once, and every other optional ability. Put `#[deny(clippy::missing_trait_methods)]` on the implementation
+/// to catch a missing method. `examples/wrapper.rs` in the repository is a complete wrapper.
 ///
 /// # Queues and pools
 ///
@@ -247,43 +256,44 @@ pub use self::requests::{
 ///
 /// * **Connection pools**, such as bb8 and deadpool, spread requests over several connections, so a release
 ///   occasionally overtakes its acquire. Take one connection from the pool and keep it until it breaks.
-/// * **A custom queue** must skip requests that were dropped while they were queued, which you can detect
-///   with `oneshot::Sender::is_closed`. After reconnecting, it must not resend anything that it sent over the
-///   old connection.
+/// * **A custom queue** must skip each queued request whose future has been dropped. If you deliver replies
+///   through a oneshot channel, `oneshot::Sender::is_closed` detects such a request. After reconnecting, the
+///   queue must not resend anything that it sent over the old connection.
 /// * **On tokio**, a channel or a mutex returns `Pending` to a task that has used up its cooperative
-///   scheduling budget, even if there is room. The task has not joined the wait queue at that point, so a
-///   later request can overtake it. Use a call that never waits, such as `UnboundedSender::send`, or wrap the
-///   wait in `tokio::task::unconstrained`.
+///   scheduling budget, even if there is room. The task has not joined the channel's or mutex's wait queue at
+///   that point, so a later request can overtake that task's request. Use a call that never waits, such as
+///   `UnboundedSender::send`, or wrap the wait in `tokio::task::unconstrained`.
 #[async_trait]
 pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
-    /// Stores the token in every resource's key, unless one of the keys holds another token.
+    /// Stores the lock token in every resource's key, unless one of the keys holds another token.
     ///
     /// Returns [`AcquireReply::Granted`] if all of the keys now hold the token. Otherwise the node changes
-    /// nothing and returns [`AcquireReply::Refused`], or [`AcquireReply::HeldBy`] if the request
-    /// [allows that](Acquire::names_holder).
+    /// nothing and returns [`AcquireReply::Refused`], or [`AcquireReply::HeldBy`] if the request has
+    /// [`names_holder`](Acquire::names_holder) set.
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError>;
 
-    /// Makes every resource's key live for at least `ttl` from now, if all of the keys hold the token.
+    /// Makes every resource's key live for at least `ttl` from now, if all of the keys hold the lock token.
     ///
     /// Returns [`AcquireReply::Granted`] in that case. If a key is missing or holds another token, the node
     /// changes nothing and returns [`AcquireReply::Refused`].
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError>;
 
-    /// Deletes every resource's key that holds the token.
+    /// Deletes every resource's key that holds the lock token.
     ///
     /// Returns [`ReleaseReply::Removed`] if all of the keys held the token, and [`ReleaseReply::NotHeld`]
     /// otherwise.
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError>;
 
-    /// Replaces the old token with the new token in every resource's key.
+    /// Replaces the old lock token with the new one in every resource's key.
     ///
-    /// [`Redlock::from_parts`](crate::Redlock::from_parts) uses this request to take over a lock. The client
-    /// that replaces the token on a majority of the nodes becomes the only holder. Requests for the old token
-    /// that are still in flight then have no effect.
+    /// [`Redlock::from_parts`](crate::Redlock::from_parts) uses this request to become the holder of an
+    /// existing lock, for example one that another process acquired. The client that replaces the token on a
+    /// majority of the nodes becomes the only holder. Requests for the old token that are still in flight
+    /// then have no effect.
     ///
     /// The node grants the request only if every key holds either the old token or the new one, so repeating
-    /// it is safe. The keys then live for at least `ttl` from now, and a key that would live longer keeps its
-    /// expiry time. If the node refuses the request, it changes nothing.
+    /// the request is safe. The keys then live for at least `ttl` from now, and a key that would live longer
+    /// keeps its expiry time. If the node refuses the request, it changes nothing.
     ///
     /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
     /// [Transferring a lock](LockBackend#transferring-a-lock).
@@ -300,7 +310,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Makes every key that holds the token expire no later than `ttl` from now.
     ///
     /// The lock manager sends this request when a lock is released before its
-    /// [`min_hold`](crate::LockRequest::min_hold) has passed, so that the keys expire when the minimum ends.
+    /// [`min_hold`](crate::LockRequest::min_hold) has passed, so that the keys expire as soon as `min_hold`
+    /// has passed.
     ///
     /// The reply is [`AcquireReply::Granted`] if all keys held the token, and [`AcquireReply::Refused`]
     /// otherwise. The keys that held the token are shortened in either case.
@@ -320,17 +331,19 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Stores the token in every resource's key, and advances the resources' fencing counters.
+    /// Stores the lock token in every resource's key, and advances the resources' fencing counters.
     ///
-    /// The node treats the keys just as [`acquire`](Self::acquire) does. If it grants the request and at
-    /// least one key was free, it sets every resource's counter to `max(highest + 1, proposal)`. Here
-    /// `highest` is the highest of those counters, and a missing counter counts as 0. If all of the keys
-    /// already hold the token, the counters do not change, unless none of them exists. The node then sets
-    /// them as for a new grant. In every case the reply contains the highest counter.
+    /// The node treats the keys just as [`acquire`](Self::acquire) does. If the node grants the request and
+    /// at least one key was free, the node sets every resource's counter to `max(highest + 1, proposal)`.
+    /// Here `highest` is the highest of those counters, and a missing counter counts as 0. If all of the keys
+    /// already hold the lock token, the counters do not change. The exception is that none of the counters
+    /// exists, in which case the node sets them with the same formula. In every case the reply contains the
+    /// highest counter.
     ///
-    /// The node caps the proposal at its own wall clock plus one second, in microseconds since 1970. This
-    /// prevents a client whose clock is far ahead from using up the available numbers. If a grant would need
-    /// a number above `2^53 - 1`, the node changes nothing and returns [`BackendErrorKind::Rejected`].
+    /// The node first lowers [`proposal`](AcquireFenced::proposal) to `min(proposal, now + 1_000_000)`, where
+    /// `now` is the server's wall clock in microseconds since 1970. This cap prevents a client whose clock is
+    /// far ahead from using up the available numbers. If a grant would need a number above `2^53 - 1`, the
+    /// node changes nothing and returns [`BackendErrorKind::Rejected`].
     ///
     /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
     /// [Fencing tokens](LockBackend#fencing-tokens).
@@ -339,11 +352,11 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend does not support fencing tokens"))
     }
 
-    /// Raises every resource's fencing counter to at least `fence`, if all of the keys hold the token.
+    /// Raises every resource's fencing counter to at least `fence`, if all of the keys hold the lock token.
     ///
-    /// A counter that is already higher does not change. The reply contains the highest counter, so a reply
-    /// of `fence` means that every counter equals `fence`. If the request has a TTL, the node also extends
-    /// the keys, just as [`extend`](Self::extend) does.
+    /// A counter that is already higher does not change. The reply contains the highest counter. No counter
+    /// is below `fence` afterwards, so if the highest one is `fence`, they all equal `fence`. If the request
+    /// has a TTL, the node also extends the keys, just as [`extend`](Self::extend) does.
     ///
     /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
     /// [Fencing tokens](LockBackend#fencing-tokens).
@@ -360,11 +373,12 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Refuses new readers for `ttl`, so that a waiting writer does not starve.
+    /// Makes the node refuse new readers of a shared lock for `ttl`, so that a waiting writer gets its turn.
     ///
     /// The request affects only resources that currently have readers. Those readers keep their locks, and
     /// writers are not blocked. If several requests cover the same resource, the one that ends last applies.
-    /// A request with a zero [`ttl`](HoldBack::ttl) admits new readers again.
+    /// A request with a zero [`ttl`](HoldBack::ttl) admits new readers again, if its
+    /// [`owner`](HoldBack::owner) matches that of the request in force.
     ///
     /// The lock manager sends this request in the background, does not retry it, and ignores the result.
     ///
@@ -375,7 +389,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend does not support shared locks"))
     }
 
-    /// Returns whether the node can store a note next to a key. The default is `false`.
+    /// Returns whether the node can store a [`Note`](crate::Note) next to a key. The default is `false`.
     ///
     /// Return `true` only if you implement [`annotate`](Self::annotate), and [`inspect`](Self::inspect)
     /// returns the notes.
@@ -383,11 +397,11 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Stores or removes the note that describes a lock's holder.
+    /// Stores or removes the [`Note`](crate::Note) that describes a lock's holder.
     ///
     /// If the request has a note, the node stores it next to every key that holds the token. The note
     /// replaces any earlier note, and expires with the key. If the request has no note, the node removes the
-    /// notes that this token wrote, even if the keys no longer hold the token.
+    /// notes that were written for this lock token, even if the keys no longer hold the token.
     ///
     /// Notes are only informational, and may be lost at any time. The lock manager therefore sends this
     /// request in the background, does not retry it, and ignores the result.
@@ -401,7 +415,7 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
 
     /// Returns the state of each resource's key, in the order of the resources, without changing anything.
     ///
-    /// If [`Inspect::notes`] is set, the reply also includes each holder's note.
+    /// If [`Inspect::notes`] is set, the reply also includes each holder's [`Note`](crate::Note).
     ///
     /// The reply may be out of date by the time it arrives, so mutual exclusion must never depend on it. The
     /// lock manager uses it only as a hint, for example to decide whether to retry after an attempt that did
@@ -414,15 +428,16 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend cannot inspect keys"))
     }
 
-    /// Waits until all of the keys may be free at the same time.
+    /// Waits until all of the keys are free at the same time.
     ///
     /// A client whose acquire was refused calls this to learn when to retry. The watch completes immediately
     /// if the keys are free. Otherwise it completes once they have been released, have expired or have been
-    /// deleted by any client. A [reader's watch](Watch::shared) instead waits until none of the keys
-    /// [holds back](Self::hold_back) new readers.
+    /// deleted by any client. A [reader's watch](Watch::shared) instead waits until the node admits new
+    /// readers on all of the keys, which means that no [`hold_back`](Self::hold_back) request is in force.
     ///
-    /// Completion is only a hint. A watch may complete too early, or after another client has acquired the
-    /// keys. It must not change anything, and it must not delay other requests.
+    /// Completion is only a hint. A watch is allowed to complete while a key is still held, and another
+    /// client can acquire the keys first, so the next acquire can still be refused. A watch must not change
+    /// anything, and must not delay other requests.
     ///
     /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
     /// [Release notifications](LockBackend#release-notifications).
@@ -441,10 +456,10 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         Err(BackendError::new(BackendErrorKind::Rejected, "this backend cannot watch keys"))
     }
 
-    /// Returns the error to report for a request that the caller dropped at its timeout.
+    /// Returns the error to report for a request whose future the caller dropped at the timeout.
     ///
-    /// The default is [`BackendError::timed_out`]. Override it to add what your backend knows, such as why it
-    /// has no connection.
+    /// The default is [`BackendError::timed_out`]. Override it to add what your backend knows, such as why
+    /// the backend has no connection.
     fn timed_out(&self, timeout: Duration) -> BackendError {
         BackendError::timed_out(timeout)
     }
@@ -452,8 +467,9 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Returns whether the backend has ever connected to its server. The default is `true`.
     ///
     /// A process's first request is slower than the others, because it also has to connect and authenticate.
-    /// Until a quorum of the nodes has connected, calls that acquire a lock therefore allow up to four times
-    /// the usual timeout.
+    /// Until a quorum of the nodes has connected, calls that acquire a lock therefore give each node
+    /// `min(4 * timeout, validity)` to reply. Here `timeout` is the usual timeout for a node, and `validity`
+    /// is the lock's TTL minus the allowance for clock drift.
     fn has_connected(&self) -> bool {
         true
     }
@@ -469,9 +485,9 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Returns information about the server that sent the latest reply.
     ///
     /// The lock manager uses the server's [`id`](ServerInfo::id) to give each server only one vote per
-    /// attempt, even if two nodes lead to it. It calls this method immediately after a reply that grants a
-    /// request, so the information must be available by then. A backend that wraps another backend must
-    /// forward this method.
+    /// attempt, even if two nodes lead to that server. The lock manager calls this method immediately after a
+    /// reply that grants a request, so the `ServerInfo` must be available by then. A backend that wraps
+    /// another backend must forward this method.
     ///
     /// Return `None`, the default, if the backend knows nothing about its server, or if the node consists of
     /// several servers. The node then always counts as a separate server. See
@@ -480,11 +496,11 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Returns a lower bound on how long the server that sent the latest reply has been running by now.
+    /// Returns a lower bound on the current uptime of the server that sent the latest reply.
     ///
     /// A lock manager with [`max_ttl`](crate::RedlockBuilder::max_ttl) calls this method immediately after a
-    /// reply that grants a request. It ignores the vote of a server that started recently, because that
-    /// server may have forgotten locks. See [Restart guard](LockBackend#restart-guard).
+    /// reply that grants a request. The lock manager ignores the vote of a server that started recently,
+    /// because that server may have forgotten locks. See [Restart guard](LockBackend#restart-guard).
     ///
     /// A node that never loses a key before its TTL expires may return [`Duration::MAX`]. A backend that
     /// wraps another backend must forward this method.
@@ -605,14 +621,15 @@ impl<B: LockBackend + ?Sized> LockBackend for Box<B> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum AcquireReply {
-    /// The node granted the request, and every key holds the token.
+    /// The node granted the request, and every key holds the lock token.
     Granted,
-    /// The node refused the request, because a key holds another token.
+    /// The node refused the request, because a key holds another lock token.
     ///
     /// Requests other than `acquire` are also refused if a key is missing. A refused request changes nothing,
     /// except that `shorten` still shortens the keys that hold the token.
     Refused,
-    /// The node refused an `acquire` and changed nothing, because this holder has one of the keys.
+    /// The node refused an `acquire` and changed nothing, because another client holds one of the keys. The
+    /// [`HolderPrefix`] identifies that holder.
     ///
     /// A backend may return this instead of [`Refused`](Self::Refused) only if the request has
     /// [`names_holder`](Acquire::names_holder) set.
@@ -630,16 +647,17 @@ impl AcquireReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FencedReply {
-    /// The node granted the request, and every key holds the token.
+    /// The node granted the request, and every key holds the lock token.
     Granted {
         /// The highest of the resources' fencing counters after the request.
         counter: NonZeroU64,
     },
-    /// The node refused the request and changed nothing, because a key holds another token.
+    /// The node refused the request and changed nothing, because a key holds another lock token.
     ///
     /// `raise` is also refused if a key is missing.
     Refused,
-    /// The node refused an `acquire_fenced` and changed nothing, because this holder has one of the keys.
+    /// The node refused an `acquire_fenced` and changed nothing, because another client holds one of the
+    /// keys. The [`HolderPrefix`] identifies that holder.
     ///
     /// A backend may return this instead of [`Refused`](Self::Refused) only if the request has
     /// [`names_holder`](AcquireFenced::names_holder) set.
@@ -660,8 +678,8 @@ pub enum ReleaseReply {
 ///
 /// The error has a [kind](BackendErrorKind), which tells the lock manager how to react, and a message for the
 /// user. Keep the message to one line that the user can act on, and do not repeat the text of the
-/// [source](Self::with_source). A node that refuses a lock because it is held returns
-/// [`AcquireReply::Refused`], not an error.
+/// [source](Self::with_source). If another client holds the lock, the node returns [`AcquireReply::Refused`],
+/// not an error.
 #[derive(Clone)]
 pub struct BackendError {
     kind: BackendErrorKind,
@@ -724,7 +742,7 @@ impl BackendError {
     /// Marks the error as caused by a connection that closed before the reply arrived.
     ///
     /// Servers and load balancers close idle connections, so a new connection often succeeds. After such an
-    /// error, the lock manager normally sends the request one more time, with the same token.
+    /// error, the lock manager normally sends the request one more time, with the same lock token.
     ///
     /// # Examples
     ///
@@ -761,7 +779,8 @@ impl BackendError {
         self.cause.is_disconnected
     }
 
-    /// Shortens every occurrence of `token` in the error's text to the token's [prefix](Token::prefix).
+    /// Shortens every occurrence of `token` in the error's text to its first 8 characters, the lock token's
+    /// [prefix](Token::prefix).
     ///
     /// Some servers and proxies quote the request in their error messages, which would leak the token into
     /// logs. The lock manager redacts the errors that it receives. Call this method yourself if you log an
@@ -860,15 +879,15 @@ pub enum BackendErrorKind {
     /// The request may or may not have taken effect.
     ///
     /// Use this kind if the connection was refused, was reset or timed out, or if the reply cannot be read or
-    /// understood. The lock manager does not count the node's vote, but assumes that the node may hold the
-    /// keys when it cleans up. The call can be retried.
+    /// understood. The lock manager does not count the node's vote. Because the node may have stored the
+    /// keys, the lock manager includes that node when it releases them. The call can be retried.
     Indeterminate,
     /// The server replied that it cannot serve the request at the moment, and it changed nothing.
     ///
     /// For example, the server is loading its data, is a read-only replica, is out of memory, or is busy. The
     /// server may recover, so the call can be retried.
     Transient,
-    /// The server will keep rejecting the request until its configuration or the request changes.
+    /// The server will keep rejecting the request until the server's configuration or the request changes.
     ///
     /// Typical causes are missing or wrong credentials, a missing permission, keys in different Cluster
     /// slots, a key of the wrong type, and an unknown command. If so many nodes reject a request that no

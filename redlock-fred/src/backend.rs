@@ -49,10 +49,11 @@ use crate::{
 /// # Runtime
 ///
 /// fred runs only on tokio, so you must poll requests inside a tokio runtime that has I/O and timers enabled.
-/// A request that is polled on another runtime is [rejected](redlock_core::BackendErrorKind::Rejected).
+/// A request that is polled outside a tokio runtime is [rejected](redlock_core::BackendErrorKind::Rejected).
 ///
-/// fred resolves addresses on tokio's blocking thread pool. If your program keeps all of those threads busy,
-/// the node cannot replace a broken connection. Locks that cannot be extended in the meantime are lost.
+/// fred resolves host names on tokio's blocking thread pool. If your program keeps all of those threads busy,
+/// the node cannot look up its server, and so cannot replace a broken connection. Locks that cannot be
+/// extended in the meantime are lost.
 #[derive(Clone)]
 pub struct FredBackend {
     node: Arc<dyn LockBackend>,
@@ -88,15 +89,16 @@ impl FredBackend {
     ///
     /// The node sets `TCP_NODELAY` so that requests are sent without delay, and it enables TCP keepalive to
     /// detect dead connections. On Linux it also sets `TCP_USER_TIMEOUT` to 2.5 s, so that the kernel
-    /// discards requests that it cannot deliver. Otherwise those requests could arrive after a network
-    /// partition heals, and create locks that no client uses.
+    /// discards requests that it cannot deliver. Otherwise the kernel could deliver an acquire after a
+    /// network partition heals, long after the client gave up. Its keys would block other clients until their
+    /// TTL expires.
     ///
     /// # Errors
     ///
     /// Returns an error if the URL is invalid, if it selects TLS without the `rustls` feature, or if it has a
-    /// part that fred would ignore, such as `?db=4` in a TCP URL. Ignoring that part would be dangerous,
-    /// because two programs that lock in different databases do not exclude each other. The error never
-    /// quotes the URL, so it cannot leak a password.
+    /// part that fred would ignore, such as `?db=4` in a TCP URL. If `?db=4` were ignored, the node would
+    /// lock in database 0, and two programs that lock in different databases do not exclude each other. The
+    /// error never quotes the URL, so it cannot leak a password.
     pub fn open(url: &str) -> Result<Self, OpenError> {
         Ok(Self::with(url::config(url)?))
     }
@@ -104,10 +106,10 @@ impl FredBackend {
     /// Creates a node for the server of an existing fred [`Client`].
     ///
     /// The node copies the client's [`Config`], which contains the addresses, the credentials and the
-    /// certificates. It then opens its own connections, with the socket options that
+    /// certificates. The node then opens its own connections, with the socket options that
     /// [`open`](FredBackend::open) describes. You therefore do not need to initialize the client, and you can
-    /// close it while the node is in use. [From a client](crate#from-a-client) explains why the node does not
-    /// share the client's connection.
+    /// close the client while the node is in use. [From a client](crate#from-a-client) explains why the node
+    /// does not share the client's connection.
     ///
     /// # Examples
     ///
@@ -133,9 +135,9 @@ impl FredBackend {
     /// Prefer [`from_client`](FredBackend::from_client) where you can. A node that opens its own connections
     /// needs no configuration, reconnects by itself, and is notified when a lock is released.
     ///
-    /// Connect the client first, and give it a reconnect policy. Without a policy, the node stops working for
-    /// good when the connection breaks. The client's settings for timeouts and retries do not apply to lock
-    /// requests: each request has its own timeout, and is not sent again after the connection is lost.
+    /// Connect the client first, and give it a `ReconnectPolicy`. Without a policy, the node stops working
+    /// for good when the connection breaks. The client's settings for timeouts and retries do not apply to
+    /// lock requests: each request has its own timeout, and is not sent again after the connection is lost.
     ///
     /// # Examples
     ///
@@ -155,18 +157,20 @@ impl FredBackend {
     ///
     /// # Limitations
     ///
-    /// The node is not notified when a lock is released, so a waiting call retries only after its retry
-    /// delay.
+    /// The node is not notified when a lock is released, so a waiting call retries only after the
+    /// [`retry_delay`](redlock_core::RedlockBuilder::retry_delay).
     ///
     /// The node cannot [identify its server](LockBackend::server), because your client may lead to a
     /// different server at any time. The lock manager therefore does not detect two nodes that lead to the
-    /// same server. If you enable the restart guard with [`max_ttl`](redlock_core::RedlockBuilder::max_ttl),
-    /// this node has no vote unless you also call
+    /// same server. The node cannot report its server's uptime either.
+    /// [`max_ttl`](redlock_core::RedlockBuilder::max_ttl) needs the uptime to keep a recently restarted
+    /// server from voting. If you set `max_ttl`, this node therefore has no vote unless you also call
     /// [`unknown_uptime_votes`](redlock_core::RedlockBuilder::unknown_uptime_votes).
     ///
-    /// fred keeps a request in memory until the server replies. To limit that memory, the node stops sending
-    /// once 1,024 requests have timed out and are still unanswered. New requests then fail at once, until the
-    /// server catches up or the client reconnects. [From a client](crate#from-a-client) has the details.
+    /// fred keeps a request in memory until the server replies, even after the request has timed out. To
+    /// limit that memory, the node stops sending once 1,024 requests have timed out and are still unanswered.
+    /// New requests then fail at once, until the server catches up or the client reconnects.
+    /// [From a client](crate#from-a-client) has the details.
     #[must_use]
     pub fn over(client: Client) -> Self {
         let name = url::name(&client.client_config());

@@ -59,7 +59,7 @@ use crate::{
 ///
 /// # Runtimes
 ///
-/// With only the `tokio` feature, you must poll requests inside a tokio runtime, or they are
+/// With only the `tokio` feature, you must poll requests inside a tokio runtime, or the requests are
 /// [rejected](redlock_core::BackendErrorKind::Rejected). With the `smol` feature, you can poll them on any
 /// executor. [Runtimes](crate#runtimes) explains what happens if both features are enabled.
 pub struct RedisBackend<C = LazyConnection> {
@@ -100,12 +100,13 @@ where
     /// # Requirements
     ///
     /// The connection must send all commands for a key to the same server, in order, and at most once. A
-    /// `ClusterConnection` therefore needs `retries(0)`. A `MultiplexedConnection` needs the same buffer size
-    /// as in the example, because by default redis-rs preserves the order of only 50 queued requests.
+    /// `ClusterConnection` therefore needs `retries(0)`. A `MultiplexedConnection` needs
+    /// `set_pipeline_buffer_size(65_536)` in its `AsyncConnectionConfig`. The default buffer holds only 50
+    /// requests, and once it is full, a later request can overtake an earlier one.
     ///
-    /// If the connection does send a command twice, the node still recognizes its own key, and the repeated
-    /// command does not prolong that key's TTL. However, an acquire that is repeated after its release
-    /// creates the key again, which blocks other clients until the TTL expires.
+    /// If the connection does send a command twice, a repeated acquire finds its own lock token in the key
+    /// and still succeeds, and the repeated command does not prolong that key's TTL. However, an acquire that
+    /// is repeated after its release creates the key again, which blocks other clients until the TTL expires.
     ///
     /// # Limitations
     ///
@@ -114,8 +115,9 @@ where
     ///
     /// The node cannot [identify its server](LockBackend::server), because your connection may lead to a
     /// different server at any time. The lock manager therefore does not detect two nodes that lead to the
-    /// same server. If you enable the restart guard with [`max_ttl`](redlock_core::RedlockBuilder::max_ttl),
-    /// this node has no vote unless you also call
+    /// same server. The node cannot report its server's uptime either.
+    /// [`max_ttl`](redlock_core::RedlockBuilder::max_ttl) needs the uptime to keep a recently restarted
+    /// server from voting. If you set `max_ttl`, this node therefore has no vote unless you also call
     /// [`unknown_uptime_votes`](redlock_core::RedlockBuilder::unknown_uptime_votes). The crate documentation
     /// lists [all limitations](crate#a-connection-that-you-manage).
     pub fn new(connection: C) -> Self {
@@ -186,15 +188,16 @@ impl RedisBackend {
     ///
     /// The node sets `TCP_NODELAY` so that requests are sent without delay, and it enables TCP keepalive to
     /// detect dead connections. On Linux it also sets `TCP_USER_TIMEOUT` to 2.5 s, so that the kernel
-    /// discards requests that it cannot deliver. Otherwise those requests could arrive after a network
-    /// partition heals, and create locks that no client uses.
+    /// discards requests that it cannot deliver. Otherwise the kernel could deliver an acquire after a
+    /// network partition heals, long after the client gave up. Its keys would block other clients until their
+    /// TTL expires.
     ///
     /// # Errors
     ///
     /// Returns an error if the URL is invalid, if it needs a TLS feature that is not enabled, or if it has a
-    /// part that redis-rs would ignore, such as `?db=4` in a TCP URL. Ignoring that part would be dangerous,
-    /// because two programs that lock in different databases do not exclude each other. The error never
-    /// quotes the URL, so it cannot leak a password.
+    /// part that redis-rs would ignore, such as `?db=4` in a TCP URL. If `?db=4` were ignored, the node would
+    /// lock in database 0, and two programs that lock in different databases do not exclude each other. The
+    /// error never quotes the URL, so it cannot leak a password.
     pub fn open(url: impl AsRef<str>) -> Result<Self, OpenError> {
         Connector::server(url.as_ref()).map(Self::lazy)
     }
@@ -252,8 +255,9 @@ impl RedisBackend {
     ///
     /// # Socket options
     ///
-    /// The node sets the socket options that [`open`](RedisBackend::open) describes. If the client already
-    /// has a keepalive setting or a user timeout, the node keeps that setting.
+    /// The node sets the socket options that [`open`](RedisBackend::open) describes. If the client's
+    /// `TcpSettings` already set TCP keepalive or `TCP_USER_TIMEOUT`, the node keeps your value for that
+    /// option.
     #[must_use]
     pub fn from_client(client: Client) -> Self {
         Self::lazy(Connector::Server(client))
@@ -281,8 +285,8 @@ impl RedisBackend {
     /// # }
     /// ```
     ///
-    /// The closure runs on the async runtime, so it should return quickly. If it returns an error, the
-    /// request that needed the connection fails with that error.
+    /// The closure runs on the async runtime, so it blocks other tasks until it returns, and should be quick.
+    /// If the closure returns an error, the request that needed the connection fails with that error.
     #[must_use]
     pub fn from_clients(client: impl Fn() -> RedisResult<Client> + Send + Sync + 'static) -> Self {
         Self::lazy(Connector::EachTime(Box::new(client)))
@@ -290,9 +294,9 @@ impl RedisBackend {
 
     /// Creates a node for a whole Redis Cluster from the URLs of some of its servers.
     ///
-    /// The Cluster counts as one node, because it stores each key on only one master. The node connects when
-    /// it sends its first request. Pass several URLs, because the node can only reconnect through the servers
-    /// that you list.
+    /// The whole Cluster has one vote in the quorum, because it stores each key on only one master. The node
+    /// connects when it sends its first request. Pass several URLs, because the node can only reconnect
+    /// through the servers that you list.
     ///
     /// # Examples
     ///
@@ -307,9 +311,9 @@ impl RedisBackend {
     ///
     /// # Limitations
     ///
-    /// If one lock covers several names, all of them must be in the same hash slot, or the Cluster rejects
-    /// the request with `CROSSSLOT`. Give the names a common hash tag, as in `{account:1}:balance` and
-    /// `{account:1}:history`.
+    /// If one lock covers several resources, all of their names must be in the same hash slot, or the Cluster
+    /// rejects the request with `CROSSSLOT`. Give the names a common hash tag, as in `{account:1}:balance`
+    /// and `{account:1}:history`.
     ///
     /// The node sends each command only once, and it uses the socket options that
     /// [`open`](RedisBackend::open) describes. Each server has 2 s to reply, even if the request has a longer
@@ -349,9 +353,10 @@ impl RedisBackend {
     ///
     /// # Requirements
     ///
-    /// Set `retries(0)`, because a lock command must not be sent twice. Set a `response_timeout`, so that the
-    /// node notices a hung master. [Cluster](crate#cluster) explains both settings. The node does not change
-    /// the client's socket options, so also set the options that [`open`](RedisBackend::open) describes.
+    /// Set `retries(0)`, because a lock command must not be sent twice. Set a `response_timeout`, because
+    /// without one the node does not notice a master that has stopped replying. [Cluster](crate#cluster)
+    /// explains both settings. The node does not change the client's socket options, so set `TCP_NODELAY`,
+    /// TCP keepalive and `TCP_USER_TIMEOUT` yourself, as [`open`](RedisBackend::open) describes.
     #[cfg(feature = "cluster")]
     #[must_use]
     pub fn from_cluster_client(client: ClusterClient) -> Self {
@@ -383,13 +388,15 @@ impl RedisBackend {
     ///
     /// # Failover
     ///
-    /// Replication is asynchronous, so a promoted replica may lack the newest locks. A failover is therefore
-    /// as dangerous as a server that loses its data. See [Sentinel](crate#sentinel) for details.
+    /// Replication is asynchronous, so a promoted replica may lack the newest locks. The new master can then
+    /// grant a lock that another client still holds, just like a server that has lost its data. See
+    /// [Sentinel](crate#sentinel) for details.
     ///
     /// # Socket options
     ///
-    /// The node sets the socket options that [`open`](RedisBackend::open) describes. If `login` already has a
-    /// keepalive setting or a user timeout, the node keeps that setting for its connections to the master.
+    /// The node sets the socket options that [`open`](RedisBackend::open) describes. If the `TcpSettings` in
+    /// `login` already set TCP keepalive or `TCP_USER_TIMEOUT`, the node keeps your value for that option on
+    /// its connections to the master.
     ///
     /// # Errors
     ///
@@ -414,8 +421,9 @@ impl RedisBackend {
     /// The node sets the socket options that [`open`](RedisBackend::open) describes on its connections to the
     /// master. It does not change the client's connections to the Sentinels, so configure those yourself.
     ///
-    /// The client keeps its connections to the Sentinels open, and they only make progress while the runtime
-    /// that opened them is running. With tokio, prefer a multi-thread runtime.
+    /// The client keeps its connections to the Sentinels open, and those connections only make progress while
+    /// the async runtime that opened them is running. With tokio, prefer a multi-thread runtime, because a
+    /// current-thread runtime runs only during `block_on`.
     #[cfg(feature = "sentinel")]
     #[must_use]
     pub fn from_sentinel_client(client: SentinelClient) -> Self {

@@ -10,8 +10,9 @@ use crate::RedisBackend;
 
 /// Creates a lock manager with the default options for the servers at `urls`.
 ///
-/// This is shorthand for [`builder(urls)?.build()`](builder). It does not connect yet, so it succeeds even if
-/// a server is down. [`RedisBackend::open`] describes the URL format.
+/// This is shorthand for [`builder(urls)?.build()`](builder). The lock manager does not connect until its
+/// first request, so this function succeeds even if a server is down. [`RedisBackend::open`] describes the
+/// URL format.
 ///
 /// # Examples
 ///

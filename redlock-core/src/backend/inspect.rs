@@ -16,7 +16,7 @@ pub struct Inspect<'a> {
     pub resources: &'a Resources,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether to read the holders' notes as well.
+    /// Whether to read each holder's [`Note`](crate::Note) as well.
     ///
     /// On a Redis server, notes are stored in separate keys, so the Redis user needs permission to read those
     /// keys too.
@@ -30,7 +30,7 @@ impl<'a> Inspect<'a> {
         Self { resources, timeout, notes: false }
     }
 
-    /// Returns the request with `notes` set, so that it also reads the holders' notes.
+    /// Returns the request with `notes` set, so that the node also reads each holder's [`Note`](crate::Note).
     #[must_use]
     pub fn with_notes(self) -> Self {
         Self { notes: true, ..self }
@@ -46,11 +46,12 @@ pub enum KeyState {
     /// The key exists, which normally means that a client holds it on this node.
     #[non_exhaustive]
     Held {
-        /// The start of the key's value, which is normally the [prefix](Token::prefix) of the holder's token.
+        /// The first 8 bytes of the key's value, normally the [prefix](Token::prefix) of the holder's lock
+        /// token.
         holder: String,
         /// The key's remaining TTL, or `None` if the key never expires.
         remaining: Option<Duration>,
-        /// The holder's [note](crate::Note), if it has one and the request asked for notes.
+        /// The holder's [note](crate::Note), if the holder has one and the request asked for notes.
         ///
         /// Another client may have written this text, so its unprintable characters are escaped.
         note: Option<String>,
@@ -61,7 +62,7 @@ impl KeyState {
     /// Creates the state of a key that contains `value` and expires after `remaining`.
     ///
     /// The state keeps only the first [`Token::PREFIX_LEN`] bytes of the value, so it does not reveal the
-    /// whole token. Bytes that are not printable ASCII are escaped.
+    /// whole lock token. Bytes that are not printable ASCII are escaped.
     ///
     /// # Examples
     ///
@@ -93,7 +94,8 @@ impl KeyState {
     }
 }
 
-/// The first bytes of a key's value, which identify its holder without revealing the whole token.
+/// The first 8 bytes of a key's value, which identify the key's holder without revealing the whole lock
+/// token.
 ///
 /// For a lock, these bytes are the token's [prefix](Token::prefix). `Display` escapes any bytes that are not
 /// printable ASCII.
@@ -131,11 +133,13 @@ impl fmt::Display for HolderPrefix {
     }
 }
 
-/// The holder of a resource, described by its token's prefix and its note.
+/// The client that holds a resource. It is identified by the first 8 characters of its lock token, and by the
+/// [`Note`](crate::Note) that it attached to the lock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Holder {
-    /// The [prefix](Token::prefix) of the holder's token, or `(shared)` if readers hold the resource.
+    /// The first 8 characters of the holder's lock token (its [prefix](Token::prefix)), or `(shared)` if
+    /// readers hold the resource.
     pub prefix: String,
     /// The holder's [note](crate::Note), with unprintable characters escaped.
     pub note: String,
@@ -153,7 +157,8 @@ impl Holder {
 
 /// Formats the holder as its prefix and note, for example `01234567 (HOST pid 42: nightly report)`.
 ///
-/// If readers hold the resource, the text is `including` followed by the note of one reader.
+/// If readers hold the resource, the text is the word `including` and one reader's note, for example
+/// `including HOST pid 42: nightly report`.
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.prefix == SHARED {

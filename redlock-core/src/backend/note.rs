@@ -7,8 +7,8 @@ use crate::text::printable;
 /// A short text that tells other clients and operators who holds a lock.
 ///
 /// Set a note for all locks with [`RedlockBuilder::note`](crate::RedlockBuilder::note), or for one lock with
-/// [`LockRequest::note`](crate::LockRequest::note). The servers store it next to the lock's keys while the
-/// lock is held. It appears in the error of a client that finds the lock held, and in the result of
+/// [`LockRequest::note`](crate::LockRequest::note). The servers store the note next to the lock's keys while
+/// the lock is held. The note appears in the error of a client that finds the lock held, and in the result of
 /// [`Redlock::inspect`](crate::Redlock::inspect).
 ///
 /// # Examples
@@ -25,7 +25,7 @@ use crate::text::printable;
 /// ```
 ///
 /// A note is only informational, and locking never depends on it. Do not put secrets in a note, because any
-/// client that can read the servers' keys can read it.
+/// client that can read the servers' keys can also read the note.
 #[derive(Clone, PartialEq, Eq, Hash)]
 // Thin, as each lock has room for one.
 pub struct Note(Arc<String>);
@@ -67,9 +67,9 @@ impl Note {
     ///
     /// If `text` is empty, the note is just `HOST pid PID`.
     ///
-    /// On Linux and Android, the host name comes from the kernel. On other systems, or if that fails, it
-    /// comes from the environment variable `HOSTNAME` or `COMPUTERNAME`. If no host name is available, the
-    /// note omits it. To supply a host name yourself, use [`Note::new`].
+    /// On Linux and Android, the host name comes from the kernel. On other systems, or if the kernel's host
+    /// name cannot be read, the name comes from the environment variable `HOSTNAME` or `COMPUTERNAME`. If no
+    /// host name is available, the note omits it. To supply a host name yourself, use [`Note::new`].
     #[must_use]
     pub fn of_process(text: impl AsRef<str>) -> Self {
         Self::new(described(host().as_deref(), process::id(), text.as_ref()))

@@ -10,30 +10,30 @@ use crate::{resources::Resources, token::Token};
 pub struct Acquire<'a> {
     /// The keys to lock, one for each resource.
     pub resources: &'a Resources,
-    /// The token to store in each key.
+    /// The lock token to store in each key.
     pub token: &'a Token,
     /// How long the keys live. This is a whole number of milliseconds, from 1 ms to
     /// [`MAX_TTL`](crate::MAX_TTL).
     pub ttl: Duration,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request's future at the timeout.
+    /// Whether the caller drops the request's future when `timeout` has passed.
     ///
-    /// The lock manager does so, because it uses one timer for all of its nodes. If dropping the future ends
-    /// the request, the backend then needs no timer of its own.
+    /// The lock manager sets this field, because it times the requests to all of its nodes with one timer. If
+    /// the field is set and dropping the future ends the request, the backend needs no timer of its own.
     pub caller_enforces_timeout: bool,
-    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
+    /// Whether the lock token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
-    /// Whether the node may identify the holder when it refuses the request.
+    /// Whether the node is allowed to identify the current holder when it refuses the request.
     ///
     /// If this is set, the backend may reply with [`AcquireReply::HeldBy`](crate::AcquireReply::HeldBy),
-    /// which saves the lock manager a separate request. If readers hold one of the keys and a writer holds
-    /// another, the reply should identify the writer.
+    /// which saves the lock manager a separate `inspect` request. If readers hold one of the keys and a
+    /// writer holds another, the reply should identify the writer.
     pub names_holder: bool,
     /// Whether the request restores keys that this node has lost, for a lock that the client still holds.
     ///
-    /// A reader that restores its keys is not a new reader, so the node does not
-    /// [hold it back](crate::LockBackend::hold_back).
+    /// A reader that restores its keys is not a new reader, so the node admits it even while
+    /// [`hold_back`](crate::LockBackend::hold_back) refuses new readers.
     pub again: bool,
 }
 
@@ -69,15 +69,16 @@ impl<'a> Acquire<'a> {
 pub struct Extend<'a> {
     /// The keys to extend.
     pub resources: &'a Resources,
-    /// The token that every key must hold.
+    /// The lock token that every key must hold.
     pub token: &'a Token,
     /// The minimum time for which the keys must live from now, with the same limits as [`Acquire::ttl`].
     pub ttl: Duration,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request's future when `timeout` has passed. See
+    /// [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
+    /// Whether the lock token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
 }
 
@@ -95,15 +96,16 @@ impl<'a> Extend<'a> {
 pub struct Shorten<'a> {
     /// The keys to shorten.
     pub resources: &'a Resources,
-    /// The token that a key must hold to be shortened.
+    /// The lock token that a key must hold to be shortened.
     pub token: &'a Token,
     /// The longest time for which the keys may still live, in whole milliseconds as in [`Acquire::ttl`].
     pub ttl: Duration,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request's future when `timeout` has passed. See
+    /// [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
+    /// Whether the lock token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
 }
 
@@ -121,13 +123,14 @@ impl<'a> Shorten<'a> {
 pub struct Release<'a> {
     /// The keys to delete.
     pub resources: &'a Resources,
-    /// The token that a key must hold to be deleted.
+    /// The lock token that a key must hold to be deleted.
     pub token: &'a Token,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request's future when `timeout` has passed. See
+    /// [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
+    /// Whether the lock token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
 }
 
@@ -139,23 +142,25 @@ impl<'a> Release<'a> {
     }
 }
 
-/// A request to transfer a lock to a new token, for [`LockBackend::replace`](crate::LockBackend::replace).
+/// A request to transfer a lock to a new lock token, for
+/// [`LockBackend::replace`](crate::LockBackend::replace).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Replace<'a> {
     /// The keys to transfer.
     pub resources: &'a Resources,
-    /// The token that every key must hold, unless the key already holds the new token.
+    /// The lock token that every key must hold, unless the key already holds the new token.
     pub old: &'a Token,
-    /// The token to store in place of the old one.
+    /// The lock token to store in place of the old one.
     pub new: &'a Token,
     /// The minimum time for which the keys must live from now, with the same limits as [`Acquire::ttl`].
     pub ttl: Duration,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request's future when `timeout` has passed. See
+    /// [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
+    /// Whether the lock token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,
 }
 
@@ -180,23 +185,26 @@ impl<'a> Replace<'a> {
 pub struct AcquireFenced<'a> {
     /// The keys to lock, one for each resource.
     pub resources: &'a Resources,
-    /// The token to store in each key.
+    /// The lock token to store in each key.
     pub token: &'a Token,
     /// How long the keys live, with the same limits as [`Acquire::ttl`].
     pub ttl: Duration,
-    /// The value that the caller proposes for the counters.
+    /// The value that the caller proposes for the fencing counters, from which the fencing token is taken.
     ///
     /// The lock manager proposes its wall clock, in microseconds since 1970, so that the nodes usually arrive
-    /// at the same number. Any value is safe, including 0.
+    /// at the same number. Any value is safe, including 0, because a new grant always raises the counters by
+    /// at least 1.
     pub proposal: u64,
     /// How long the counters live after their last change, in whole milliseconds. With `None`, they never
     /// expire.
     pub counter_ttl: Option<Duration>,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request's future when `timeout` has passed. See
+    /// [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether the node may identify the holder when it refuses the request. See [`Acquire::names_holder`].
+    /// Whether the node is allowed to identify the current holder when it refuses the request. See
+    /// [`Acquire::names_holder`].
     pub names_holder: bool,
 }
 
@@ -218,9 +226,9 @@ impl<'a> AcquireFenced<'a> {
 pub struct Raise<'a> {
     /// The keys whose counters to raise.
     pub resources: &'a Resources,
-    /// The token that every key must hold.
+    /// The lock token that every key must hold.
     pub token: &'a Token,
-    /// The minimum value that each counter must have afterwards.
+    /// The minimum value that each fencing counter must have afterwards.
     pub fence: NonZeroU64,
     /// The minimum time for which the keys must live from now. With `None`, their expiry does not change.
     pub ttl: Option<Duration>,
@@ -228,7 +236,8 @@ pub struct Raise<'a> {
     pub counter_ttl: Option<Duration>,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request's future when `timeout` has passed. See
+    /// [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
 }
 
@@ -257,20 +266,21 @@ impl<'a> Raise<'a> {
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Annotate<'a> {
-    /// The keys that the note belongs to.
+    /// The keys that the [`Note`](crate::Note) belongs to.
     pub resources: &'a Resources,
-    /// The token that a key must hold for the note to be stored.
+    /// The lock token that a key must hold for the note to be stored.
     ///
-    /// The backend may store the token's [prefix](Token::prefix) with the note, but never the rest of the
-    /// token.
+    /// The backend is allowed to store the token's first 8 characters, its [prefix](Token::prefix), with the
+    /// note, but never the rest of the token.
     pub token: &'a Token,
-    /// The text to store, or `None` to remove the notes that this token wrote.
+    /// The text to store, or `None` to remove the notes that were written for this lock token.
     pub note: Option<&'a str>,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request's future when `timeout` has passed. See
+    /// [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
-    /// Whether the token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
+    /// Whether the lock token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     ///
     /// A key has only one note, so the latest reader's note replaces the notes of earlier readers.
     pub shared: bool,
@@ -299,7 +309,8 @@ pub struct HoldBack<'a> {
     pub owner: Option<&'a Token>,
     /// How long the node may take to reply, including the time to connect.
     pub timeout: Duration,
-    /// Whether the caller drops the request at the timeout. See [`Acquire::caller_enforces_timeout`].
+    /// Whether the caller drops the request's future when `timeout` has passed. See
+    /// [`Acquire::caller_enforces_timeout`].
     pub caller_enforces_timeout: bool,
 }
 

@@ -26,7 +26,8 @@ use std::{
 pub struct ServerInfo {
     /// An ID that is unique to this server, and is the same over every address and connection.
     ///
-    /// The lock manager uses it to give the server only one vote per attempt, even if two nodes lead to it.
+    /// The lock manager uses this ID to give the server only one vote per attempt, even if two nodes lead to
+    /// that server.
     pub id: Option<Arc<str>>,
     /// The name and version of the server software, such as `redis 7.0.15`.
     pub version: Option<String>,
@@ -35,8 +36,9 @@ pub struct ServerInfo {
     /// Whether this primary was promoted from a replica, as far as the server can tell.
     ///
     /// Redis and Valkey forget a promotion once they have had no replica for `repl-backlog-ttl`, which is an
-    /// hour by default. `CONFIG RESETSTAT` also hides a promotion, because the server then looks like a
-    /// primary that restarted from its own data file.
+    /// hour by default. `CONFIG RESETSTAT` also hides a promotion, because it resets the count of replicated
+    /// bytes that the server has received. The server then looks like a primary that restarted from its own
+    /// data file.
     pub was_promoted: Option<bool>,
     /// The policy that decides which keys the server evicts when its memory is full (`maxmemory-policy`).
     ///
@@ -100,8 +102,9 @@ pub enum ServerRisk {
     WasPromoted,
     /// The server has no append-only file, so it forgets locks when it restarts.
     ///
-    /// This is not a risk for a lock manager that has the restart guard, which
-    /// [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl) turns on.
+    /// Forgetting locks is not a risk if you set [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl).
+    /// The lock manager then ignores a restarted server's votes on new locks until the forgotten locks have
+    /// expired.
     ForgetsAtRestart,
 }
 

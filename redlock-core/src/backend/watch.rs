@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::resources::Resources;
 
-/// A request to wait until keys may be free, for [`LockBackend::watch`](crate::LockBackend::watch).
+/// A request to wait until keys are free, for [`LockBackend::watch`](crate::LockBackend::watch).
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Watch<'a> {
@@ -12,13 +12,14 @@ pub struct Watch<'a> {
     pub resources: &'a Resources,
     /// The longest time to wait, including the time to connect.
     pub timeout: Duration,
-    /// Whether the watch may complete as soon as the server reports a change to the keys.
+    /// Whether the watch is allowed to complete as soon as the server reports a change to the keys.
     ///
-    /// An eager watch saves a round trip, because it does not read the keys again. It may therefore complete
-    /// when the lock was only extended. A backend may ignore this field.
+    /// An eager watch saves a round trip, because it does not read the keys again to check that they are
+    /// free. Extending a lock also changes its keys, so an eager watch can complete while the lock is still
+    /// held. A backend may ignore this field.
     pub eager: bool,
-    /// Whether the watch is for a reader that was [held back](crate::LockBackend::hold_back) by a waiting
-    /// writer.
+    /// Whether the watch is for a reader that the node refused because a writer is waiting. See
+    /// [`hold_back`](crate::LockBackend::hold_back).
     ///
     /// Such a watch waits until new readers are admitted again. It does not wait for the current readers to
     /// release the keys.
@@ -32,13 +33,15 @@ impl<'a> Watch<'a> {
         Self { resources, timeout, eager: false, shared: false }
     }
 
-    /// Returns the request with `eager` set, so that any change to the keys may complete it.
+    /// Returns the request with `eager` set. The watch is then allowed to complete as soon as a key changes,
+    /// without checking that the keys are free.
     #[must_use]
     pub fn eager(self) -> Self {
         Self { eager: true, ..self }
     }
 
-    /// Returns the request with `shared` set, so that it waits until new readers are admitted.
+    /// Returns the request with `shared` set, so that the watch waits until the node admits new readers of a
+    /// [shared lock](crate::LockBackend#shared-locks) again.
     #[must_use]
     pub fn sharing(self) -> Self {
         Self { shared: true, ..self }
