@@ -66,7 +66,7 @@ pub enum InvalidRequest {
         /// The name or position of the first server that lacks support.
         node: String,
     },
-    /// The call has a note, but the backend of at least one server cannot store notes.
+    /// The call has a [note](crate::Note), but the backend of at least one server cannot store notes.
     #[error("the backend of {} does not support notes", Excerpt(node))]
     NotesUnsupported {
         /// The name or position of the first server that lacks support.
@@ -88,8 +88,8 @@ pub enum InvalidRequest {
         /// A description of the option that conflicts with `shared`.
         option: &'static str,
     },
-    /// The fencing token in the [`LockParts`](crate::LockParts) is higher than any token that the library
-    /// issues.
+    /// The fencing token in the [`LockParts`](crate::LockParts) is higher than any fencing token that the
+    /// library issues.
     #[error("a fencing token of {fence} is too high: the maximum is {max}")]
     FenceTooHigh {
         /// The fencing token that the parts contain.
@@ -123,7 +123,8 @@ pub enum ConfigError {
         /// What is wrong with the URL. The text never quotes the URL, because the URL may contain a password.
         reason: String,
     },
-    /// Two nodes have the same name, which would let one server vote twice.
+    /// Two nodes have the same name, so they probably connect to the same server. That server would count
+    /// twice towards a quorum.
     #[error("the server {:?} was added twice; list each server only once", Excerpt(name))]
     DuplicateNode {
         /// The name that both nodes have.
@@ -170,8 +171,9 @@ pub enum ConfigError {
     },
     /// The [`fence_counter_ttl`](crate::RedlockBuilder::fence_counter_ttl) is too short or too long.
     ///
-    /// The counters must live for longer than the clock skew between machines, so that fencing tokens stay in
-    /// order. They cannot live for longer than [`MAX_TTL`](crate::MAX_TTL).
+    /// After a fencing counter has expired, the next fencing token comes from a client's wall clock. To keep
+    /// fencing tokens in order, the counters must live for longer than the clock skew between machines. The
+    /// counters cannot live for longer than [`MAX_TTL`](crate::MAX_TTL).
     #[error("the TTL of fencing counters must be at least {min:?} and at most {max:?}, not {ttl:?}")]
     InvalidFenceCounterTtl {
         /// The requested TTL.
@@ -181,7 +183,7 @@ pub enum ConfigError {
         /// The longest TTL that is allowed.
         max: Duration,
     },
-    /// The runtime's timer panicked when the builder tested it.
+    /// The async runtime's timer panicked when the builder tested it.
     ///
     /// With tokio, this happens if the runtime was built without `enable_time`, or has been shut down.
     #[error("the runtime's timer does not work: {panic}")]
@@ -189,7 +191,7 @@ pub enum ConfigError {
         /// The message of the panic.
         panic: String,
     },
-    /// The operating system's random number generator failed, so the manager could not create tokens.
+    /// The operating system's random number generator failed, so the manager could not create lock tokens.
     #[error("the operating system's random number generator failed: {reason}")]
     RandomSource {
         /// The operating system's error message.

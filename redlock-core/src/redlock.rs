@@ -113,16 +113,17 @@ impl Redlock {
     /// # Fairness
     ///
     /// Calls that share a lock manager and request exactly the same names wait in a FIFO queue, in the order
-    /// in which they were first polled. Only the first call in the queue sends requests. When the manager
-    /// releases the lock, the next call acquires it in one round trip.
+    /// in which they were first polled. Only the first call in the queue sends requests. When a holder that
+    /// uses the same manager releases the lock, the next call acquires the lock in one round trip.
     ///
     /// Time in the queue counts against a call's retries: each retry delay that passes uses up one retry.
     /// When a queued call has no retries left, it makes a final attempt, unless another queued call has just
-    /// made one.
+    /// made one. In that case, the call fails with the result of the other call's attempt.
     ///
     /// Separate processes acquire the lock in no guaranteed order. To prevent starvation, a process that
-    /// acquires the same lock repeatedly pauses briefly about every half second. If the process has noticed
-    /// other waiting clients, it pauses every time.
+    /// acquires the same lock repeatedly leaves the lock free for a few round trips about every half second.
+    /// If the process has noticed other waiting clients, for example because a server refused one of its
+    /// attempts, the process pauses after every release.
     ///
     /// Locks are not reentrant. A task that requests a lock it already holds waits like any other client.
     ///
@@ -180,9 +181,10 @@ impl Redlock {
     /// * If several clients try at the same instant, each may be granted the lock by only a minority of the
     ///   servers (a *split vote*). The clients then retry after short random delays until one of them holds
     ///   the lock.
-    /// * If this lock manager has just held the lock for at least half a second and 200 round trips, the call
-    ///   first leaves the lock free for five round trips, or for 5 ms if that is longer. Without this pause,
-    ///   a loop of `try_lock` calls could starve other clients.
+    /// * If this lock manager has just held the lock, once or several times in a row, for at least
+    ///   `max(500 ms, 200 x round trip)`, the call first leaves the lock free for
+    ///   `max(5 ms, 5 x round trip)`. Without this pause, a loop of `try_lock` calls could starve other
+    ///   clients.
     ///
     /// # Errors
     ///
@@ -211,10 +213,10 @@ impl Redlock {
     ///
     /// # How a name is chosen
     ///
-    /// The call first tries a random name. If that name is held, it asks the servers which names are free and
-    /// tries those. If no name is free, it waits until one is released. Calls that share a lock manager and
-    /// request exactly the same names wait in FIFO order. When several names become free, the waiting calls
-    /// acquire them concurrently.
+    /// The call first tries a random name. If that name is held, the call asks the servers which names are
+    /// free and tries those. If no name is free, the call waits for a release, within its retry limits. Calls
+    /// that share a lock manager and request exactly the same names wait in FIFO order. When several names
+    /// become free, the waiting calls acquire them concurrently.
     ///
     /// # Errors
     ///
@@ -252,20 +254,21 @@ impl Redlock {
     ///
     /// # Losing the lock
     ///
-    /// If the lock is lost, `using` cancels the closure by dropping its future at an `.await`. This happens
-    /// no later than the end of the lock's validity, provided that the closure does not block its thread.
-    /// Make the work safe to interrupt.
+    /// If the lock is lost, `using` cancels the closure by dropping its future at an `.await`. Provided that
+    /// the closure does not block its thread, the cancellation happens no later than the end of the lock's
+    /// *validity*: the time for which you can rely on the lock, which is slightly shorter than the TTL. Make
+    /// the work safe to interrupt.
     ///
-    /// A background task extends the lock. That task needs a free worker thread: if all of the runtime's
-    /// threads are blocked for longer than the remaining validity, the lock is lost.
+    /// A background task extends the lock. That task needs a free worker thread: if all of the async
+    /// runtime's threads are blocked for longer than the remaining validity, the lock is lost.
     ///
     /// If the closure completes, `using` returns its value, even if the lock was lost in the meantime or
     /// cannot be released. Use [`with_outcome`](LockRequest::with_outcome) to learn whether you still held
     /// the lock at the end.
     ///
-    /// Threads and tasks that the closure starts can outlive it. Give each of them a clone of the [`Lease`],
-    /// and have it stop when the lease becomes invalid. Other clients cannot acquire the lock until every
-    /// clone has been dropped or the TTL has expired.
+    /// Threads and tasks that the closure starts can outlive it. Give each thread or task a clone of the
+    /// [`Lease`], and make that thread or task stop when the lease becomes invalid. Other clients cannot
+    /// acquire the lock until every clone has been dropped or the TTL has expired.
     ///
     /// # Errors
     ///
@@ -274,10 +277,10 @@ impl Redlock {
     ///
     /// # Cancellation
     ///
-    /// Dropping the future first drops the closure's future, and then releases the lock in the background.
-    /// Await [`idle`](Self::idle) before your program exits, so that the release reaches the servers. If the
-    /// closure had already started, a [`min_hold`](LockRequest::min_hold) still applies: the keys remain
-    /// until the minimum ends.
+    /// If you drop the future of `using`, the closure's future is dropped first, and the lock is then
+    /// released in the background. Await [`idle`](Self::idle) before your program exits, so that the release
+    /// reaches the servers. If the closure had already started, a [`min_hold`](LockRequest::min_hold) still
+    /// applies: the keys remain on the servers until the minimum hold time ends.
     pub fn using<F, Fut>(
         &self,
         resources: impl Into<Resources>,
@@ -316,7 +319,7 @@ impl Redlock {
     /// of a release that has failed.
     ///
     /// `idle` returns after 10 s at the latest. If you set a
-    /// [`node_timeout`](crate::RedlockBuilder::node_timeout), the limit is five times that timeout instead.
+    /// [`node_timeout`](crate::RedlockBuilder::node_timeout), the limit is `5 x node_timeout` instead.
     pub async fn idle(&self) {
         let nodes = &self.manager.nodes;
         let start = nodes.now();
@@ -349,7 +352,9 @@ impl Redlock {
     /// * [`Error::Lost`] if you no longer hold the lock. Stop the work.
     /// * [`Error::NoQuorum`] or [`Error::Rejected`] if too few servers confirmed the extension. The lock
     ///   keeps its remaining validity, so you can try again.
-    /// * [`Error::InvalidRequest`] if `ttl` is too short or too long.
+    /// * [`Error::InvalidRequest`] if `ttl` is no longer than the allowance for [clock
+    ///   drift](crate::RedlockBuilder::drift_factor), or exceeds [`max_ttl`](crate::RedlockBuilder::max_ttl)
+    ///   or [`MAX_TTL`](crate::MAX_TTL).
     pub async fn extend(&self, lock: &mut Lock, ttl: Duration) -> Result<(), Error> {
         lock.extend(ttl).await
     }
@@ -380,11 +385,12 @@ impl Redlock {
         lock.unlock().await
     }
 
-    /// Takes over a lock that another process has transferred with [`Lock::into_parts`].
+    /// Makes this process the holder of a lock that another process has transferred with
+    /// [`Lock::into_parts`].
     ///
     /// Use this to pass a lock between processes without releasing it, for example from a web server to a
-    /// background worker. A process that has restarted can also take its own lock back, if it saved the
-    /// lock's keys and token: rebuild the parts with [`LockParts::new`].
+    /// background worker. A process that has restarted can also take its own lock back, if it saved the keys
+    /// and the [lock token](crate::Token): rebuild the parts with [`LockParts::new`].
     ///
     /// # Examples
     ///
@@ -403,36 +409,42 @@ impl Redlock {
     ///
     /// # What the transfer changes
     ///
-    /// The call makes one attempt and does not retry. It replaces the lock's token with a new token on a
-    /// quorum of the servers, so the parts can be used only once. If several processes have the same parts,
-    /// at most one of them acquires the lock, and the others get [`Error::Lost`].
+    /// The call makes one attempt and does not retry. The parts contain the *lock token*, the random value
+    /// that identifies the holder in each key. On a quorum of the servers, the call replaces that old lock
+    /// token with a new one. A server accepts the replacement only while it stores the old lock token, so the
+    /// parts can be used only once. If several processes have the same parts, at most one of them acquires
+    /// the lock, and the others get [`Error::Lost`].
     ///
-    /// The lock keeps its [fencing token](Lock::fence), if it has one. The lock's [note](crate::Note) becomes
-    /// this lock manager's note, if the manager has one. The parts already contain the complete keys, so this
-    /// manager's [`key_prefix`](crate::RedlockBuilder::key_prefix) is not added.
+    /// The lock keeps its [fencing token](Lock::fence), if it has one. If this lock manager has a
+    /// [note](crate::Note) (a text that describes the holder), that note replaces the lock's old note. The
+    /// parts already contain the complete keys, so this manager's
+    /// [`key_prefix`](crate::RedlockBuilder::key_prefix) is not added.
     ///
     /// Two processes cannot compare their clocks, so the lock's validity starts again with this call. The new
-    /// validity is based on the TTL, or on the validity that remained at [`Lock::into_parts`] if that is
-    /// longer. Complete the transfer before the old validity ends. Otherwise another client may, in rare
-    /// cases, have held the lock in between, even though this call succeeds.
+    /// validity is `max(TTL - allowance for clock drift, validity that remained at into_parts)`. Complete the
+    /// transfer before the old validity ends, because mutual exclusion is guaranteed only while a lock is
+    /// valid. A later call can still succeed, but its success does not prove that no other client held the
+    /// lock in between.
     ///
     /// # Errors
     ///
-    /// * [`Error::Lost`] if the old token is no longer on a quorum of the servers, because the lock has
+    /// * [`Error::Lost`] if the old lock token is no longer on a quorum of the servers, because the lock has
     ///   expired or another process has used the parts. You also get this error if the lock's
     ///   [`max_hold`](LockParts::max_hold) is used up.
-    /// * [`Error::NoQuorum`] if too few servers replied. The call releases the keys that it has already taken
-    ///   over. A second call can succeed if a quorum of the servers still have the old token.
+    /// * [`Error::NoQuorum`] if too few servers replied. Some servers may already have replaced the old lock
+    ///   token with the new one, and the call releases the lock on those servers. A second call with the same
+    ///   parts can succeed if a quorum of the servers still have the old lock token.
     /// * [`Error::Rejected`] if so many servers rejected the request that no quorum is possible. A backend
-    ///   that cannot [replace](crate::LockBackend::replace) tokens always rejects it.
+    ///   that cannot [replace](crate::LockBackend::replace) lock tokens always rejects the request.
     /// * [`Error::InvalidRequest`] if the parts are invalid, or if they need a feature that a backend lacks:
     ///   [fencing tokens](crate::LockBackend::can_fence) or [shared locks](crate::LockBackend::can_share).
     ///   Nothing was sent.
     ///
     /// # Cancellation
     ///
-    /// If you drop the future, the keys that it has taken over are released in the background, even if the
-    /// lock's [`min_hold`](LockParts::min_hold) has not passed.
+    /// If you drop the future, the lock is released in the background on every server that has already stored
+    /// the new lock token. The release happens even if the lock's [`min_hold`](LockParts::min_hold) has not
+    /// passed.
     pub async fn from_parts(&self, parts: &LockParts) -> Result<Lock, Error> {
         let Manager { nodes, waiters, .. } = &*self.manager;
         let resources = Resources::from(&parts.resources[..]);

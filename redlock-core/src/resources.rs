@@ -26,9 +26,10 @@ use crate::{invalid::InvalidRequest, text::Excerpt};
 ///
 /// # Names and keys
 ///
-/// Each name is used unchanged as the key on every server, after the manager's
-/// [`key_prefix`](crate::RedlockBuilder::key_prefix) if there is one. The resources that a lock, an error or
-/// [`LockParts`](crate::LockParts) reports are the full keys, including the prefix.
+/// A resource's key on every server is the manager's [`key_prefix`](crate::RedlockBuilder::key_prefix), if
+/// there is one, followed by the unchanged name. With the prefix `locks:`, the name `report` has the key
+/// `locks:report`. The resources that a lock, an error or [`LockParts`](crate::LockParts) reports are the
+/// full keys, including the prefix.
 ///
 /// A call fails with [`InvalidRequest`] if it has no names, an empty name or a repeated name. Nothing is sent
 /// to the servers in that case.

@@ -30,10 +30,10 @@ use crate::{
 /// Configures and creates a [`Redlock`] lock manager.
 ///
 /// Start with [`Redlock::builder`], add the servers, set any options, and call [`build`](Self::build). The
-/// adapters' `builder` functions return a builder that already has its runtime and servers.
+/// adapters' `builder` functions return a builder that already has its async runtime and its servers.
 ///
 /// The options apply to every call of the lock manager. A single call can override the retry options and the
-/// note on its [`LockRequest`](crate::LockRequest).
+/// [note](Self::note) with the methods of [`LockRequest`](crate::LockRequest).
 ///
 /// # Examples
 ///
@@ -108,8 +108,8 @@ impl RedlockBuilder {
     /// Adds one node, which is a backend that connects to one server.
     ///
     /// The servers must fail independently of each other, so they must not replicate each other or share a
-    /// disk. Use an odd number, usually three or five. Four servers tolerate only one failure, just as three
-    /// do.
+    /// disk. Use an odd number, usually three or five. A lock needs a majority, which is 2 of 3 servers but 3
+    /// of 4, so four servers tolerate only one failure, just as three do.
     ///
     /// # Examples
     ///
@@ -175,12 +175,12 @@ impl RedlockBuilder {
 
     /// Sets the fraction of each TTL that is reserved for clock drift. The default is 0.01, which is 1%.
     ///
-    /// A server whose clock runs faster than the client's expires a lock early. The client therefore stops
-    /// relying on a lock `TTL x drift_factor + 2 ms` before the TTL ends. The factor must be at least 0 and
-    /// less than 1.
+    /// A server whose clock runs faster than the client's expires a lock early. To be safe, the client treats
+    /// a lock as valid for only `TTL - (TTL x drift_factor + 2 ms)`, which is 9.898 s for a TTL of 10 s by
+    /// default. The factor must be at least 0 and less than 1.
     ///
-    /// Corrections by an NTP daemon count as drift too. Unless you set its `maxslewrate`, chrony can change a
-    /// clock's speed by up to 8.3%.
+    /// Corrections by an NTP daemon count as drift too. The chrony daemon can change a clock's speed by up to
+    /// 8.3%, unless you lower `maxslewrate` in chrony's configuration.
     ///
     /// # Examples
     ///
@@ -223,9 +223,11 @@ impl RedlockBuilder {
     /// Sets a hard limit on the number of attempts that a call makes, including the first. There is no limit
     /// by default.
     ///
-    /// Unlike [`retry_count`](Self::retry_count), this limit also counts the attempts that follow a release
-    /// notification or a split vote. Under contention, a call can therefore use up its attempts without
-    /// waiting for a single retry delay.
+    /// A call retries before its [retry delay](Self::retry_delay) has passed in two cases: when the servers
+    /// notify the call of a release, and after a *split vote*, in which competing clients each get only a
+    /// minority of the servers. [`retry_count`](Self::retry_count) ignores these early attempts, but
+    /// `max_attempts` counts them. When many clients compete, the early attempts can follow each other within
+    /// milliseconds, so a call can reach `max_attempts` before its first retry delay has passed.
     ///
     /// # Examples
     ///
@@ -240,8 +242,8 @@ impl RedlockBuilder {
     /// # Combining limits
     ///
     /// This option replaces the default retry count. If you also set a retry count or an
-    /// [`acquire_timeout`](Self::acquire_timeout), a call ends at whichever limit it reaches first. The limit
-    /// also applies to a call that uses [`retry_forever`](crate::LockRequest::retry_forever).
+    /// [`acquire_timeout`](Self::acquire_timeout), a call ends at whichever limit it reaches first.
+    /// `max_attempts` also applies to a call that uses [`retry_forever`](crate::LockRequest::retry_forever).
     ///
     /// With a limit of 0, [`build`](Self::build) returns [`ConfigError::ZeroMaxAttempts`].
     pub fn max_attempts(mut self, attempts: u32) -> Self {
@@ -307,9 +309,10 @@ impl RedlockBuilder {
     ///
     /// # Automatic backoff
     ///
-    /// If you set neither the delay nor the jitter, a call that has no retry count doubles its delay up to
-    /// 3.2 s. The delay grows only while the servers can send release notifications, so the call still
-    /// notices a release at once.
+    /// If you set neither the delay nor the jitter, a call that has no retry count doubles its delay while
+    /// the same client keeps the lock: 200 ms, 400 ms and so on up to 3.2 s. The delay grows only while the
+    /// servers can send release notifications. A notification ends the delay early, so the call still notices
+    /// a release at once.
     pub fn retry_delay(mut self, delay: Duration) -> Self {
         self.retry.delay.set_delay(delay);
         self
@@ -339,8 +342,8 @@ impl RedlockBuilder {
     /// backoff.
     ///
     /// Each call runs the closure `delays` to get a new iterator. The call gives up when the iterator ends or
-    /// when it reaches another limit. The default retry count of 3 is such a limit, so add
-    /// [`retry_forever`](Self::retry_forever) to use the whole sequence.
+    /// when it reaches another limit. The default [`retry_count`](Self::retry_count) would end the call after
+    /// 3 delays, so add [`retry_forever`](Self::retry_forever) to use the whole sequence.
     ///
     /// # Examples
     ///
@@ -371,9 +374,10 @@ impl RedlockBuilder {
 
     /// Sets how long the client waits for each server's reply to a request.
     ///
-    /// The default is 5% of the lock's TTL, but at least 50 ms and at most 2 s. Raise the timeout if your
-    /// servers are far away. One slow server does not delay a call, because the call continues as soon as a
-    /// quorum has replied. The timeout matters only when the remaining replies cannot decide the outcome.
+    /// The default is `TTL / 20`, limited to the range from 50 ms to 2 s. For a TTL of 10 s, that is 500 ms.
+    /// Raise the timeout if your servers are far away. One slow server does not delay a call, because the
+    /// call continues as soon as a quorum has replied. A call waits for a slow server only when the replies
+    /// of the other servers do not decide the outcome.
     ///
     /// # Examples
     ///
@@ -387,9 +391,9 @@ impl RedlockBuilder {
     ///
     /// # Adjustments to the timeout
     ///
-    /// The timeout is capped at the lock's TTL minus the allowance for [clock drift](Self::drift_factor).
-    /// Connecting takes extra time, so an attempt to acquire a lock waits four times as long until the
-    /// manager has connected to a majority of the servers once.
+    /// The timeout is capped at the lock's TTL minus the allowance for [clock drift](Self::drift_factor). A
+    /// new lock manager also needs time to connect. Until the manager has connected to a majority of the
+    /// servers for the first time, an attempt to acquire a lock uses `4 x node_timeout`.
     ///
     /// With a timeout of zero, [`build`](Self::build) returns [`ConfigError::ZeroNodeTimeout`].
     pub fn node_timeout(mut self, timeout: Duration) -> Self {
@@ -420,22 +424,26 @@ impl RedlockBuilder {
     ///
     /// # How tokens are generated
     ///
-    /// Each server keeps a counter next to the lock's key, and raises the counter whenever it grants the
-    /// lock. The client proposes its wall clock time as the next value, so the counters usually agree, and
-    /// acquiring the lock still takes one round trip. If the counters disagree, a second round trip raises
-    /// them to the highest value. That round trip comes out of the lock's validity.
+    /// Each server keeps a counter in a separate key. The client sends its wall clock time with the request,
+    /// and each server that grants the lock sets its counter to `max(counter + 1, client's time)`. The
+    /// client's time is usually the larger value, so the servers usually return the same number. That number
+    /// is the fencing token, and acquiring the lock still takes one round trip.
+    ///
+    /// If the counters disagree, a second round trip raises them to the highest value. The TTL is already
+    /// running during that round trip, so the lock has that much less validity left.
     ///
     /// Locks with and without fencing tokens exclude each other, but only locks with a fencing token raise
     /// the counters.
     ///
     /// # What keeps tokens in order
     ///
-    /// While the servers keep their counters, the order of the tokens does not depend on any clock. A wrong
-    /// clock only causes extra round trips. Once the counters are gone, the order depends on the wall clocks
-    /// of the clients and servers agreeing. Counters can disappear in two ways:
+    /// While the servers keep their counters, the order of the fencing tokens does not depend on any clock. A
+    /// wrong clock only causes extra round trips. Once the counters are gone, the next fencing token is the
+    /// client's wall clock time. That token is higher than the earlier ones only if the wall clocks of the
+    /// clients and servers agree closely enough. Counters can disappear in two ways:
     ///
-    /// * A server loses its data. A larger [`fence_quorum`](Self::fence_quorum) tolerates this on some of the
-    ///   servers.
+    /// * A server loses its data. With a larger [`fence_quorum`](Self::fence_quorum), fencing tokens stay in
+    ///   order even if some of the servers lose their data.
     /// * A counter expires, by default a day after its last use. See
     ///   [`fence_counter_ttl`](Self::fence_counter_ttl).
     pub fn fenced(mut self) -> Self {
@@ -443,14 +451,17 @@ impl RedlockBuilder {
         self
     }
 
-    /// Sets how many servers must grant a fenced lock and store its fencing token. The default is a majority.
+    /// Sets how many servers must grant a [fenced](Self::fenced) lock and store its fencing token. The
+    /// default is a majority.
     ///
     /// A larger quorum keeps fencing tokens unique and in order even if some servers lose their counters. In
     /// exchange, more servers must be reachable to acquire a lock. Extending or releasing the lock still
     /// needs only a majority. The value must be between a majority and the number of servers.
     ///
-    /// With a quorum of `q` out of `n` servers, up to `2q - n - 1` servers may lose their counters between
-    /// one holder and the next. For five servers, that gives:
+    /// With a quorum of `q` out of `n` servers, the quorums of two consecutive holders have at least `2q - n`
+    /// servers in common. One of those servers must still have its counter, so the order survives if up to
+    /// `2q - n - 1` servers lose their counters between one holder and the next. For five servers, that
+    /// gives:
     ///
     /// | Quorum | Servers that may lose their counters | Servers that may be unreachable |
     /// |---|---|---|
@@ -475,12 +486,17 @@ impl RedlockBuilder {
     /// Sets how long the servers keep a resource's fencing counter after its last use. The default is one
     /// day.
     ///
-    /// After a counter has expired, the next fencing token comes from the client's wall clock. Tokens then
-    /// stay in order as long as the error of every client's and server's wall clock is at least a few seconds
-    /// below half of `ttl`. If your clocks could be further off, choose a longer time, or [keep the counters
+    /// The counter stores the resource's latest [fencing token](Self::fenced). After the counter has expired,
+    /// the next fencing token comes from the client's wall clock. By then, at least `ttl` has passed since
+    /// the previous fencing token was issued. The previous token could have come from a fast clock and the
+    /// next from a slow clock, so the two clock errors add up.
+    ///
+    /// Fencing tokens stay in order if `2 x error + a few seconds < ttl`, where `error` is the most by which
+    /// any client's or server's wall clock is wrong. With the default of one day, each clock can be wrong by
+    /// almost 12 hours. If your clocks could be further off, choose a longer `ttl`, or [keep the counters
     /// forever](Self::fence_counters_forever).
     ///
-    /// The value must be between one minute and [`MAX_TTL`](crate::MAX_TTL).
+    /// `ttl` must be between one minute and [`MAX_TTL`](crate::MAX_TTL).
     ///
     /// # Examples
     ///
@@ -497,8 +513,8 @@ impl RedlockBuilder {
         self
     }
 
-    /// Makes the servers keep fencing counters forever, instead of letting unused counters
-    /// [expire](Self::fence_counter_ttl).
+    /// Makes the servers keep the counters behind [fencing tokens](Self::fenced) forever, instead of letting
+    /// unused counters [expire](Self::fence_counter_ttl).
     ///
     /// The order of fencing tokens then does not depend on wall clocks, unless servers lose their data. The
     /// cost is one permanent key on each server for every resource that has ever had a fenced lock.
@@ -521,7 +537,8 @@ impl RedlockBuilder {
     /// A server that restarts without its data forgets its locks, so it could grant a held lock to a second
     /// client. The restart guard prevents this: a server's grant (its *vote*) does not count towards a quorum
     /// until the server has been running for `max_ttl`. By then, every lock that the server forgot has either
-    /// expired or been extended, which stores it on a majority again.
+    /// expired or been extended, because no TTL is longer than `max_ttl`. An extension stores the lock on a
+    /// majority of the servers again.
     ///
     /// Every client of the same servers must set the same `max_ttl`. By default the guard is off, and a TTL
     /// can be as long as [`MAX_TTL`](crate::MAX_TTL).
@@ -538,9 +555,10 @@ impl RedlockBuilder {
     ///
     /// # Effects and limits
     ///
-    /// * Acquiring, extending or taking over a lock with a longer TTL fails with
+    /// * Acquiring a lock, extending it or receiving it with [`Redlock::from_parts`] needs a TTL of at most
+    ///   `max_ttl`. A longer TTL fails with
     ///   [`InvalidRequest::TtlTooLong`](crate::InvalidRequest::TtlTooLong).
-    /// * The reply of a recently started server is reported as a
+    /// * The reply of a server that has been running for less than `max_ttl` is reported as a
     ///   [`Transient`](crate::BackendErrorKind::Transient) error. That server still takes part in extending
     ///   and releasing the locks that it stores.
     /// * If a majority of the servers start or restart together, no client can acquire a lock for `max_ttl`.
@@ -553,12 +571,14 @@ impl RedlockBuilder {
         self
     }
 
-    /// Lets a node count towards a quorum even if the restart guard cannot determine its uptime.
+    /// Lets a server count towards a quorum even if the [restart guard](Self::max_ttl) cannot determine the
+    /// server's uptime.
     ///
-    /// The uptime is unknown for a caller-managed connection, for a Redis Cluster, and for a server that does
-    /// not allow `INFO`. By default, a lock manager with a [`max_ttl`](Self::max_ttl) does not count such a
-    /// node's grants. With this option the grants count, but the restart guard does not protect you if that
-    /// node loses its data.
+    /// The restart guard ignores a server's grants until the server has been running for `max_ttl`, so the
+    /// guard needs the uptime. The uptime is unknown for a connection that you opened yourself and passed to
+    /// an adapter, for a Redis Cluster, and for a server that does not allow `INFO`. By default, a lock
+    /// manager with a [`max_ttl`](Self::max_ttl) does not count such a server's grants. With this option the
+    /// grants count, but the restart guard does not protect you if that server loses its data.
     ///
     /// # Examples
     ///
@@ -582,7 +602,7 @@ impl RedlockBuilder {
     ///
     /// * The server does not report its role.
     /// * The server is a replica, or was promoted from a replica.
-    /// * The server may evict keys when its memory is full.
+    /// * The server's `maxmemory-policy` lets it evict keys when its memory is full.
     /// * The server has no append-only file, and you have not set [`max_ttl`](Self::max_ttl).
     ///
     /// # Examples
@@ -619,14 +639,14 @@ impl RedlockBuilder {
     /// # Where notes are shown
     ///
     /// [`Redlock::inspect`] and the `redlock status` command show the holder's note. If a call has a note of
-    /// its own and finds the lock held, its error includes the holder's note in
+    /// its own and fails because the lock is held, the call's error includes the holder's note in
     /// [`RoundReport::holder`](crate::RoundReport::holder). Any client that can read the servers' keys can
     /// read a note, so keep secrets out of it.
     ///
     /// # How notes are stored
     ///
-    /// Each server stores the note in a separate key, so the Redis user needs permission for that key. The
-    /// note is removed when the lock is released, or expires together with the lock.
+    /// Each server stores the note in a separate key, so the Redis ACL user needs permission for that key.
+    /// The note is removed when the lock is released, or expires together with the lock.
     ///
     /// Notes are best effort. The client sends the note in the background after it acquires or extends the
     /// lock, and does not retry. A lock never waits for its note, and never fails because the note could not
@@ -658,15 +678,16 @@ impl RedlockBuilder {
         self
     }
 
-    /// Replaces the source of the random bytes for tokens and jitter, for example to make a test repeatable.
+    /// Replaces the source of the random bytes for [lock tokens](crate::Token) and retry jitter, for example
+    /// to make a test repeatable.
     ///
     /// The closure `fill` must fill its slice with random bytes. Outside of tests, the bytes must be
-    /// cryptographically secure. Two lock managers that get the same bytes can generate the same token, and
-    /// then both hold the same lock.
+    /// cryptographically secure. Two lock managers that get the same bytes can generate the same lock token.
+    /// The servers identify a holder only by its lock token, so both managers could then hold the same lock.
     ///
-    /// The default source is the operating system's, which gives different bytes to each process, even after
-    /// a fork. Virtual machines that were restored from the same snapshot can get identical bytes for a
-    /// while, so the library also mixes the time into each token.
+    /// The default source is the operating system's random number generator, which gives different bytes to
+    /// each process, even after a fork. Virtual machines that were restored from the same snapshot can get
+    /// identical bytes for a while, so the library also mixes the time into each lock token.
     ///
     /// # Examples
     ///
@@ -698,11 +719,11 @@ impl RedlockBuilder {
     ///
     /// Returns a [`ConfigError`] in any of these cases:
     ///
-    /// * There are no nodes, or two nodes have the same name.
+    /// * There are no nodes, or two nodes have the same [name](crate::LockBackend::name).
     /// * An option's value is out of range.
     /// * You set [`fenced`](Self::fenced) or [`note`](Self::note), and a backend does not support that
     ///   feature.
-    /// * The runtime's timer or the operating system's random source does not work.
+    /// * The async runtime's timer or the operating system's random source does not work.
     pub fn build(self) -> Result<Redlock, ConfigError> {
         let drift = Drift::new(self.drift_factor)?;
         if self.node_timeout.is_some_and(|timeout| timeout.is_zero()) {

@@ -14,9 +14,10 @@ use crate::{
 impl Redlock {
     /// Returns whether the lock `name` is held, and if so, by whom and for how much longer.
     ///
-    /// The holder is identified by the first few characters of its token, and by its [note](crate::Note) if
-    /// it set one. Use the result for logs and status pages only, because it may be out of date by the time
-    /// it arrives. For mutual exclusion, acquire the lock.
+    /// The holder is identified by the first few characters of its [lock token](crate::Token), and by its
+    /// [note](crate::Note) (a text that describes the holder) if the holder set one. Use the result for logs
+    /// and status pages only, because it may be out of date by the time it arrives. For mutual exclusion,
+    /// acquire the lock.
     ///
     /// # Examples
     ///
@@ -34,8 +35,9 @@ impl Redlock {
     ///
     /// # When servers disagree
     ///
-    /// The lock is reported as held if a majority of the servers store the same token. It is also reported as
-    /// held if the servers that did not reply could complete such a majority.
+    /// The lock is reported as held if a majority of the servers store the same lock token. Servers that did
+    /// not reply are assumed to store that lock token too. For example, if one of three servers stores a lock
+    /// token, one has no key and one does not reply, the lock is reported as held.
     ///
     /// # Errors
     ///

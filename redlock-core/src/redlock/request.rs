@@ -75,8 +75,9 @@ impl<R> LockRequest<R> {
     /// The default is the lock manager's [`retry_count`](crate::RedlockBuilder::retry_count), which is 3
     /// unless you changed it. With 0, the call does not wait for the holder.
     ///
-    /// Attempts that follow a release notification or a split vote do not count, so the call can make more
-    /// than `count + 1` attempts. Use [`max_attempts`](Self::max_attempts) for a hard limit.
+    /// The call also retries when the servers notify it of a release, and after a *split vote*, in which
+    /// competing clients each get only a minority of the servers. These attempts do not count, so the call
+    /// can make more than `count + 1` attempts. Use [`max_attempts`](Self::max_attempts) for a hard limit.
     ///
     /// # Examples
     ///
@@ -96,9 +97,11 @@ impl<R> LockRequest<R> {
 
     /// Sets a hard limit on the number of attempts that this call makes, including the first.
     ///
-    /// The limit also counts the attempts that follow a release notification or a split vote. It replaces the
-    /// lock manager's retry count and its [`max_attempts`](crate::RedlockBuilder::max_attempts). If this call
-    /// also has a retry count or a timeout, it ends at whichever limit it reaches first.
+    /// Unlike [`retry_count`](Self::retry_count), this limit also counts the attempts that follow a release
+    /// notification or a *split vote*, in which competing clients each get only a minority of the servers.
+    /// The limit replaces the lock manager's retry count and the manager's
+    /// [`max_attempts`](crate::RedlockBuilder::max_attempts). If this call also has a retry count or a
+    /// timeout, the call ends at whichever limit it reaches first.
     ///
     /// With a limit of 0, the call fails with
     /// [`InvalidRequest::ZeroMaxAttempts`](crate::InvalidRequest::ZeroMaxAttempts).
@@ -195,8 +198,9 @@ impl<R> LockRequest<R> {
     /// Gives this call a custom sequence of retry delays, such as an exponential backoff.
     ///
     /// The closure `delays` returns an iterator, whose values replace the retry delay and the jitter. The
-    /// call gives up when the iterator ends or when it reaches another limit. The default retry count of 3 is
-    /// such a limit, so add [`retry_forever`](Self::retry_forever) to use the whole sequence.
+    /// call gives up when the iterator ends or when it reaches another limit. The default
+    /// [`retry_count`](Self::retry_count) would end the call after 3 delays, so add
+    /// [`retry_forever`](Self::retry_forever) to use the whole sequence.
     ///
     /// # Examples
     ///
@@ -239,9 +243,10 @@ impl<R> LockRequest<R> {
     ///
     /// # Timing and other limits
     ///
-    /// The time counts from the first poll. A timeout below 50 ms is raised to 50 ms, so that the first
-    /// attempt has time to finish. The call starts its last attempt shortly before the deadline, so it can
-    /// fail slightly early.
+    /// The timeout starts when the request's future is first polled. A timeout below 50 ms is raised to 50
+    /// ms, so that the first attempt has time to finish. The call starts its last attempt shortly before the
+    /// deadline, to leave time for the replies. If that attempt fails quickly, the call returns its error
+    /// slightly before the deadline.
     ///
     /// The timeout replaces the lock manager's retry count. A [`retry_count`](Self::retry_count) that you set
     /// on this call still applies, and so does any [`max_attempts`](Self::max_attempts). If the lock manager
@@ -274,8 +279,9 @@ impl<R> LockRequest<R> {
     ///
     /// Every [`Lease`](crate::Lease) becomes invalid, and [`Lock::keep_alive`] stops extending the lock.
     /// [`using`](LockRequest::using) cancels its closure and returns [`Error::Lost`]. Other clients can
-    /// acquire the lock once it and all of its leases have been dropped, or once its TTL has expired. An
-    /// explicit call to [`Lock::extend`] may exceed the limit.
+    /// acquire the lock once the [`Lock`] and all of its leases have been dropped, or once the TTL has
+    /// expired. The limit does not apply to an explicit call to [`Lock::extend`], which can keep the lock for
+    /// longer.
     pub fn max_hold(mut self, max_hold: Duration) -> Self {
         self.options.hold.max = Some(max_hold);
         self
@@ -312,10 +318,11 @@ impl<R> LockRequest<R> {
     /// before that time has passed, the keys remain and expire when the minimum ends, even if the process
     /// exits. [`Lock::unlock`] then returns [`UnlockOutcome::Kept`](crate::UnlockOutcome::Kept).
     ///
-    /// * The allowance for [clock drift](crate::RedlockBuilder::drift_factor) adds 1% to the minimum by
-    ///   default, so a minimum of 23 h 50 min lasts for 24 h 4 min.
-    /// * The keys remain until their TTL expires instead if the process crashes, if the servers are
-    ///   unreachable when the work ends, or if a backend cannot [shorten](crate::LockBackend::shorten) keys.
+    /// * The allowance for [clock drift](crate::RedlockBuilder::drift_factor) keeps the keys for about
+    ///   `min_hold x 1.01` by default, so a minimum of 23 h 50 min lasts for 24 h 4 min.
+    /// * When the work ends, the client [shortens](crate::LockBackend::shorten) the keys' TTL to the rest of
+    ///   the minimum. The keys keep their full TTL instead if the process crashes, if the servers are
+    ///   unreachable at that moment, or if a backend cannot shorten keys.
     /// * If the minimum is longer than the TTL, the keys are created with a TTL that covers the minimum. That
     ///   TTL must not exceed [`max_ttl`](crate::RedlockBuilder::max_ttl).
     /// * The minimum does not apply to a call that is cancelled before it has acquired the lock, or to a lock
@@ -364,7 +371,8 @@ impl<R> LockRequest<R> {
     ///
     /// Any number of clients (the *readers*) can hold a shared lock at the same time. A client that requests
     /// the same name without `shared` is a *writer*, even if it uses another Redlock library. A writer waits
-    /// until all readers have released the lock, and then excludes them. Locks are exclusive by default.
+    /// until all readers have released the lock. While the writer holds the lock, no reader can acquire it.
+    /// Locks are exclusive by default.
     ///
     /// # Examples
     ///
@@ -388,9 +396,9 @@ impl<R> LockRequest<R> {
     ///
     /// * Readers cannot starve a writer that uses this library. Once a writer is waiting, new readers wait
     ///   until the writer has had its turn or has given up.
-    /// * Do not request a shared lock that you already hold. This can deadlock: the second call waits for a
-    ///   writer, and the writer waits for the first call's lock. Pass the [`Lease`](crate::Lease) to the
-    ///   inner code instead.
+    /// * Do not request a shared lock that you already hold. If a writer starts waiting between your two
+    ///   calls, the result is a deadlock: your second call waits for the writer, and the writer waits for
+    ///   your first call's lock. Pass the [`Lease`](crate::Lease) to the inner code instead.
     /// * You cannot upgrade a shared lock to an exclusive lock. Release it, and then acquire the exclusive
     ///   lock.
     /// * A shared lock has no fencing token, even if the lock manager is
@@ -402,8 +410,9 @@ impl<R> LockRequest<R> {
     /// * [`InvalidRequest::SharingUnsupported`](crate::InvalidRequest::SharingUnsupported) if a backend does
     ///   not [support shared locks](crate::LockBackend::can_share).
     /// * [`InvalidRequest::NotShareable`](crate::InvalidRequest::NotShareable) if the request comes from
-    ///   [`lock_any`](crate::Redlock::lock_any) or a [`Semaphore`](crate::Semaphore), or if you call
-    ///   [`fenced`](Self::fenced) on it and the lock manager is not fenced.
+    ///   [`lock_any`](crate::Redlock::lock_any) or a [`Semaphore`](crate::Semaphore), or if you call both
+    ///   `shared` and [`fenced`](Self::fenced) on the request. On a lock manager that is itself fenced, the
+    ///   second case is not an error, and the shared lock has no fencing token.
     pub fn shared(mut self) -> Self {
         self.options.shared = true;
         self

@@ -14,8 +14,8 @@ use crate::{
 /// A distributed semaphore, which limits how many clients can work at the same time.
 ///
 /// Create one with [`Redlock::semaphore`]. The semaphore has a fixed number of *permits*, and each permit is
-/// an ordinary [`Lock`](crate::Lock) with a TTL. If a holder crashes, its permit therefore becomes free
-/// again.
+/// an ordinary [`Lock`](crate::Lock) with a TTL. If a holder crashes, nobody extends its permit, so the
+/// permit becomes free when the TTL expires.
 ///
 /// Permits are numbered from 1, and permit 3 of the semaphore `exports` is the lock `exports:permit:3`. A
 /// client that uses another Redlock library can share the semaphore by locking these names.
@@ -57,9 +57,11 @@ impl Redlock {
     ///
     /// # Choosing the number of permits
     ///
-    /// Use no more than a few hundred permits, because a call that finds its permit held asks the servers
-    /// about all of the permits at once. If clients disagree about the number, for example during a
-    /// deployment, the highest number limits the holders.
+    /// Use no more than a few hundred permits, because the cost of finding a free permit grows with their
+    /// number. A call first tries a random permit. If that permit is held, the call asks each server for the
+    /// state of all permits in one request. If clients disagree about the number, for example during a
+    /// deployment, the highest number is the effective limit: if some clients use 5 and others use 8, up to 8
+    /// clients can hold a permit.
     ///
     /// # Invalid arguments
     ///

@@ -63,8 +63,9 @@ where
     /// Runs the closure under the lock, and returns its value together with the result of the release.
     ///
     /// Awaiting the request directly returns `Ok` whenever the closure completes, even if the lock was lost
-    /// shortly before. The release asks the servers, so its result tells you whether you held the lock until
-    /// the end. Call this method last, after any options.
+    /// shortly before. During the release, each server reports whether it still stored your lock token, so
+    /// the result of the release tells you whether you held the lock until the end. Call this method last,
+    /// after any options.
     ///
     /// If a task still has a clone of the [`Lease`] when the closure completes, the lock cannot be released
     /// yet. This method then extends the lock once to check that it is still held, and returns
