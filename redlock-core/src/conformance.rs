@@ -25,10 +25,10 @@
 //!
 //! # Running every check
 //!
-//! [`check`] skips the checks that need more than one backend value. To run those checks too, create a
-//! [`Suite`] and give it a second instance of the backend and a [`NodeControl`]. The `NodeControl` lets the
-//! suite pause the server, shut it down and count its commands. [`Passed::skipped`] lists the checks that
-//! were skipped, and why.
+//! [`check`] skips the checks that need a second instance of the backend or control over the server. To run
+//! those checks too, create a [`Suite`] and give it a second instance of the backend and a [`NodeControl`].
+//! The `NodeControl` lets the suite pause the server, shut it down and count its commands.
+//! [`Passed::skipped`] lists the checks that were skipped, and why.
 //!
 //! # Running one check
 //!
@@ -37,7 +37,7 @@
 //!
 //! # Results on a busy machine
 //!
-//! A busy machine can slow the suite down or make it skip a timing check, but it does not cause a false
+//! A busy machine can slow the suite down or make the suite skip a timing check, but never causes a false
 //! report about a key's expiry. The suite reports an early expiry only if the reply arrived before the key
 //! was due to expire. It reports a late expiry only if the request started after the key was due to expire.
 //!
@@ -46,8 +46,9 @@
 //!
 //! # What the suite leaves on the server
 //!
-//! Each run uses its own key names and tokens, and removes its keys at the end. A backend has no method that
-//! removes fencing counters, so the counters remain until they expire after ten minutes.
+//! Each run uses its own key names and lock tokens, and removes its keys at the end. A backend has no method
+//! that removes the counters from which a server issues fencing tokens, so those counters remain until they
+//! expire after ten minutes.
 
 #![allow(clippy::missing_errors_doc, reason = "a check has one error, and its docs are those of `Outcome`")]
 
@@ -140,11 +141,13 @@ checks! {
         a_held_key_is_refused_to_others: HeldByToken,
         /// Checks that only the holder can extend a key.
         ///
-        /// If the key is free or holds another token, `extend` must return `Refused` and change nothing.
+        /// If the key is free or holds another client's lock token, `extend` must return `Refused` and change
+        /// nothing.
         only_the_holder_extends: HeldByToken,
         /// Checks that only the holder can release a key.
         ///
-        /// If the key is free or holds another token, `release` must return `NotHeld` and change nothing.
+        /// If the key is free or holds another client's lock token, `release` must return `NotHeld` and
+        /// change nothing.
         only_the_holder_releases: HeldByToken,
         /// Checks that requests from other clients neither lengthen nor shorten the TTL of a held key.
         others_leave_the_ttl_alone: HeldByToken,
@@ -173,7 +176,7 @@ checks! {
         /// skipped.
         an_inspection_reports_the_keys: HeldByToken,
     extending if always:
-        /// Checks that repeating an `acquire` with the same token succeeds and does not extend the keys.
+        /// Checks that repeating an `acquire` with the same lock token succeeds and does not extend the keys.
         a_repeated_acquire_is_granted_and_extends_nothing: Idempotent,
         /// Checks that repeating an `acquire` with a shorter TTL does not make the key expire sooner.
         a_repeated_acquire_shortens_nothing: Idempotent,
@@ -196,7 +199,7 @@ checks! {
         names_are_taken_byte_for_byte: HeldByToken,
         /// Checks that the backend never treats a name as a wildcard pattern or as a prefix of other names.
         names_are_no_patterns_and_no_prefixes: HeldByToken,
-        /// Checks that the backend distinguishes tokens that differ in only one byte, or only in length.
+        /// Checks that the backend distinguishes lock tokens that differ in only one byte, or only in length.
         ///
         /// The tokens have between 32 and 128 hexadecimal digits.
         tokens_are_compared_byte_for_byte: HeldByToken,
@@ -209,7 +212,7 @@ checks! {
         /// Checks that a `release` of several keys removes the keys that the client holds, even if it does
         /// not hold all of them.
         ///
-        /// The reply must be `NotHeld` if any of the keys did not hold the client's token.
+        /// The reply must be `NotHeld` if any of the keys did not hold the client's lock token.
         a_release_of_several_removes_what_is_held: AllOrNothing,
         /// Checks that the backend acquires, refuses, extends and releases 100 keys as a single lock.
         many_resources_are_one_request: AllOrNothing,
@@ -219,18 +222,19 @@ checks! {
         /// client must get both keys.
         several_resources_are_taken_at_one_instant: AllOrNothing,
     taking_over if always:
-        /// Checks that `replace` transfers the keys from the old token to the new token.
+        /// Checks that `replace` transfers the keys from the old lock token to the new lock token.
         ///
         /// Afterwards, the old token must not be able to extend or release the keys, or to transfer them to a
         /// third token.
         a_replacement_gives_the_keys_to_the_new_token: HeldByToken,
-        /// Checks that `replace` is refused if the key is free or holds an unrelated token.
+        /// Checks that `replace` is refused if the key is free or holds a lock token other than the request's
+        /// old and new ones.
         a_replacement_needs_the_old_token: HeldByToken,
-        /// Checks that a `replace` of several keys changes none of them if any key is free or holds an
-        /// unrelated token.
+        /// Checks that a `replace` of several keys changes none of them if any key is free or holds a lock
+        /// token other than the request's old and new ones.
         a_replacement_of_several_is_all_or_nothing: AllOrNothing,
         /// Checks that repeating a `replace` succeeds, even if some or all of the keys already hold the new
-        /// token.
+        /// lock token.
         a_repeated_replacement_is_granted: Idempotent,
         /// Checks that `replace` extends the keys to the requested TTL, and never makes them expire sooner.
         a_replacement_lengthens_and_never_shortens: ExtendNeverShortens,
@@ -257,7 +261,8 @@ checks! {
         /// once.
         ///
         /// Runtimes such as tokio limit how much work a task does before it must yield. Once a task has used
-        /// up that budget, channels appear full or empty to it, which can reorder its requests.
+        /// up that budget, its channel operations return `Pending` even if the channel is ready. A later
+        /// request can then overtake an earlier one.
         order_is_kept_in_a_busy_task: InOrder,
         /// Checks that every request in a long sequence receives the correct reply.
         many_requests_in_a_row_get_replies: InOrder,
@@ -294,51 +299,57 @@ checks! {
         /// Other clients must not be able to acquire or release the key, and the holder must be able to
         /// extend and release it.
         a_fenced_acquire_stores_the_token: HeldByToken,
-        /// Checks that `acquire_fenced` increments the fencing counter, or sets it to the client's proposal
-        /// if that is higher.
+        /// Checks that `acquire_fenced` increments the fencing counter, or sets the counter to the client's
+        /// [`proposal`](crate::node::AcquireFenced::proposal) if the proposal is higher.
         ///
-        /// Without a higher proposal, a new counter must start at 1.
+        /// The new value is `max(counter + 1, proposal)`. A missing counter counts as 0.
         a_grant_counts_on_or_up_to_the_proposal: CountersOnlyGrow,
         /// Checks that the server does not adopt a proposed fencing token that is far ahead of its wall
         /// clock.
         ///
         /// Proposals are times in microseconds since 1970, and the counters have room for such times until
-        /// the year 2255. Without this limit, one client with a wrong clock could use up all fencing tokens.
+        /// the year 2255. If the server adopted every proposal, one client with a wrong clock could push a
+        /// counter to its maximum, and no further fencing token could be issued for that key.
         a_proposal_is_limited_by_the_nodes_clock: CountersOnlyGrow,
-        /// Checks that repeating an `acquire_fenced` succeeds and returns the same counter, whatever value it
-        /// proposes.
+        /// Checks that repeating an `acquire_fenced` succeeds and returns the same counter, whatever
+        /// [`proposal`](crate::node::AcquireFenced::proposal) the repeated request contains.
         ///
-        /// If the repeated request also acquires a free key, the counter must increase.
+        /// If one of the keys has become free and the repeated request acquires it again, the counter must
+        /// increase.
         a_repeated_fenced_acquire_keeps_the_counter: Idempotent,
-        /// Checks that an `acquire_fenced` of several keys changes no key and no counter if another client
-        /// holds any of the keys.
+        /// Checks that an `acquire_fenced` of several keys changes no key and no fencing counter if another
+        /// client holds any of the keys.
         a_fenced_acquire_of_several_is_all_or_nothing: AllOrNothing,
-        /// Checks that an `acquire_fenced` of several keys sets all of their counters to the same value.
+        /// Checks that an `acquire_fenced` of several keys sets all of their fencing counters to the same
+        /// value.
         ///
-        /// That value must be higher than each counter was before, and each counter must continue from it.
+        /// That value must be higher than each counter was before, and the next fencing token for any of the
+        /// keys must be higher than that value.
         several_resources_get_one_number: CountersOnlyGrow,
-        /// Checks that `raise` increases a counter to the requested value, but never decreases it.
+        /// Checks that `raise` increases a fencing counter to the requested value, but never decreases it.
         ///
         /// The reply must contain the resulting counter.
         a_raise_sets_what_is_lower_and_leaves_what_is_higher: CountersOnlyGrow,
-        /// Checks that `raise` is refused and changes no counter if the key is free or holds another token.
+        /// Checks that `raise` is refused and changes no fencing counter if the key is free or holds another
+        /// client's lock token.
         a_raise_needs_the_token: HeldByToken,
-        /// Checks that a `raise` of several keys raises every counter if the client holds all of the keys,
-        /// and no counter otherwise.
+        /// Checks that a `raise` of several keys raises every fencing counter if the client holds all of the
+        /// keys, and no counter otherwise.
         a_raise_of_several_is_all_or_nothing: AllOrNothing,
         /// Checks that a `raise` with a TTL extends the keys, and never makes them expire sooner.
         ///
         /// A `raise` without a TTL must not change when the keys expire.
         a_raise_extends_by_its_ttl_and_never_shortens: ExtendNeverShortens,
         /// Checks that a fencing counter keeps its value when its key is released, expires or is transferred
-        /// to another token.
+        /// to another lock token.
         a_counter_outlives_its_key: CountersOnlyGrow,
         /// Checks that an unused fencing counter exists for its own TTL, and then expires.
         a_counter_lives_for_its_ttl: CountersOnlyGrow,
-        /// Checks that every `raise` renews the counter's TTL, even if the requested value is lower than the
-        /// counter.
+        /// Checks that every `raise` renews the fencing counter's TTL, even if the requested value is lower
+        /// than the counter.
         ///
-        /// Otherwise a lock that is extended for a long time would outlive its counter.
+        /// The lock manager uses `raise` to keep the counter from expiring. Without the renewal, a lock that
+        /// is extended for a long time would outlive its counter.
         a_raise_keeps_the_counter_alive: CountersOnlyGrow,
         /// Checks that fencing counters are exact up to their maximum, 2^53 - 1.
         ///
@@ -348,7 +359,7 @@ checks! {
         /// Checks that `shorten` makes the client's keys expire after the requested TTL, and never extends
         /// them.
         shortened_keys_expire_on_time: ShorteningIsNeverEarly,
-        /// Checks that `shorten` does not affect a key that holds another token.
+        /// Checks that `shorten` does not affect a key that holds another client's lock token.
         shortening_needs_the_token: ShorteningIsNeverEarly,
         /// Checks that shortening one reader's hold on a key does not affect the other readers.
         shortening_affects_only_one_reader: ShorteningIsNeverEarly,
@@ -356,23 +367,26 @@ checks! {
         /// Checks that `inspect` returns the current holder's latest note, and never an earlier holder's
         /// note.
         ///
-        /// An `inspect` request that does not ask for notes must not return any.
+        /// A [note](crate::node::Note) is a short text with which a holder describes itself. An `inspect`
+        /// request that does not ask for notes must not return any.
         a_note_is_shown_while_its_token_holds_the_key: NoteChangesNoLock,
-        /// Checks that the backend stores a note of up to 256 bytes unchanged, whatever characters it
-        /// contains.
+        /// Checks that the backend stores a [note](crate::node::Note) of up to 256 bytes unchanged, whatever
+        /// characters it contains.
         a_note_is_stored_as_it_is: NoteChangesNoLock,
-        /// Checks that `annotate` stores no note if the key is free or holds another token.
+        /// Checks that `annotate` stores no [note](crate::node::Note) if the key is free or holds another
+        /// client's lock token.
         a_note_needs_the_token: NoteChangesNoLock,
-        /// Checks that only the client that wrote a note can remove it.
+        /// Checks that only the client that wrote a [note](crate::node::Note) can remove it.
         ///
         /// The client must be able to remove its note even after it has released the key.
         a_note_is_removed_by_its_token_alone: NoteChangesNoLock,
-        /// Checks that an `annotate` of several keys stores the note for each key that the client holds, and
-        /// for no other key.
+        /// Checks that an `annotate` of several keys stores the [note](crate::node::Note) for each key that
+        /// the client holds, and for no other key.
         a_note_is_beside_each_key_that_the_token_holds: NoteChangesNoLock,
-        /// Checks that writing or removing a note changes neither the key's value nor its TTL.
+        /// Checks that writing or removing a [note](crate::node::Note) changes neither the key's value nor
+        /// its TTL.
         a_note_leaves_the_key_as_it_is: NoteChangesNoLock,
-        /// Checks that a note expires together with its key.
+        /// Checks that a [note](crate::node::Note) expires together with its key.
         ///
         /// If the client extends the key and then writes the note again, the note must outlast the key's
         /// original TTL too.
@@ -394,17 +408,20 @@ checks! {
         /// A repeated `acquire` must succeed without extending the reader's TTL, and `extend` must never
         /// shorten that TTL.
         a_reader_acquires_again_and_extends_as_any_holder: ReadersShare,
-        /// Checks that `replace` transfers one reader's hold to a new token without affecting the other
+        /// Checks that `replace` transfers one reader's hold to a new lock token without affecting the other
         /// readers.
         a_reader_takes_the_place_of_another: ReadersShare,
         /// Checks that a reader that requests several keys acquires none of them if a writer holds any of
         /// them.
         several_keys_are_read_together_or_not_at_all: AllOrNothing,
-        /// Checks that `hold_back` blocks new readers of a key that already has readers.
+        /// Checks that [`hold_back`](LockBackend::hold_back) blocks new readers of a key that already has
+        /// readers.
         ///
-        /// Writers and the existing readers must not be affected.
+        /// A waiting writer sends `hold_back` so that new readers cannot keep it waiting forever. Writers and
+        /// the existing readers must not be affected.
         new_readers_wait_while_they_are_held_back: ReadersShare,
-        /// Checks that a reader's `watch` waits only while `hold_back` blocks new readers.
+        /// Checks that a reader's `watch` waits only while a waiting writer blocks new readers with
+        /// [`hold_back`](LockBackend::hold_back).
         ///
         /// The watch must not wait for the existing readers to release the key.
         a_watch_of_a_reader_ends_when_new_ones_are_let_in: WatchMissesNothing,

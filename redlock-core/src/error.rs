@@ -39,7 +39,7 @@ pub enum Error {
     /// Another client, or another task in this program, holds the lock.
     ///
     /// This is normal. Skip the work, try again later, or wait longer. If the servers identify the holder,
-    /// the message includes the [prefix](crate::Token::prefix) of the holder's token.
+    /// the message includes the [first eight digits](crate::Token::prefix) of the holder's lock token.
     #[error("{} held by {} ({_0})", Are(_0), By(_0))]
     Contended(Box<RoundReport>),
     /// Too few servers were available to form a quorum, because they were down, slow or recently restarted.
@@ -47,8 +47,9 @@ pub enum Error {
     /// Try again later, and alert an operator if the error persists. This error does not mean that another
     /// client holds the lock.
     ///
-    /// Rarely, the servers are healthy, but competing clients split the vote in every attempt that the call
-    /// was allowed to make. The message says so in that case.
+    /// Rarely, the servers are healthy, but every attempt of the call ended in a split vote: competing
+    /// clients each locked some of the servers, and none of them reached a quorum. The error message then
+    /// says that the vote was split.
     #[error(
         "could not get a quorum of servers for {}{} ({_0})",
         .0.resources,
@@ -61,8 +62,8 @@ pub enum Error {
     /// configuration.
     #[error("too many servers rejected the request for {} ({_0})", .0.resources)]
     Rejected(Box<RoundReport>),
-    /// You no longer hold the lock, so stop the work that it protects. [`Error::loss_cause`] says why it was
-    /// lost.
+    /// You no longer hold the lock, so stop the work that it protects. [`Error::loss_cause`] says why the
+    /// lock was lost.
     #[error("the lock on {} is lost{}", .0.resources, Why(.0))]
     Lost(Box<RoundReport>),
     /// The call's arguments are invalid, for example because the TTL is zero. Nothing was sent to the
@@ -172,8 +173,8 @@ pub enum LossCause {
     KeysGone,
     /// No quorum confirmed an extension before the lock expired. The error's report has the servers' replies.
     NoQuorum,
-    /// The lock expired although no extension had failed. Either it was never extended, or the process was
-    /// stalled.
+    /// The lock expired although no extension had failed. Either your code did not extend the lock in time,
+    /// or the process stalled and the background extension could not run.
     Expired,
 }
 
@@ -198,17 +199,19 @@ pub struct RoundReport {
     pub resources: Resources,
     /// How many attempts the call made.
     ///
-    /// The number is zero if the call gave up while it was queued behind other calls of the same lock
-    /// manager. It is also zero if a lock was lost without a failed extension.
+    /// Calls on one [`Redlock`](crate::Redlock) that want the same lock queue up inside the process. The
+    /// number is zero if the call gave up while still in that queue. The number is also zero if a lock was
+    /// lost without a failed extension.
     pub attempts: u32,
     /// Each server's reply to the last attempt, in the order in which the servers were added to the builder.
     /// The list is empty if the call made no attempt.
     pub replies: Vec<NodeReply>,
     /// The client that holds the lock, if a server reported a holder with a [note](crate::LockRequest::note).
     ///
-    /// This is set only in an [`Error::Contended`], and only if the failed request had a note of its own. If
-    /// the servers report several holders, this is the first holder that has a note. It is `None` if no
-    /// server reported such a holder before the call had to return.
+    /// A note is a short text with which a client describes itself. This field is set only in an
+    /// [`Error::Contended`], and only if the failed request had a note of its own. If the servers report
+    /// several holders, the field contains the first holder that has a note. The field is `None` if no server
+    /// reported such a holder before the call had to return.
     pub holder: Option<Holder>,
     pub(crate) refusal: Refusal,
     loss_cause: Option<LossCause>,
@@ -232,7 +235,8 @@ pub(crate) struct Refusal {
 impl RoundReport {
     /// Returns the note of the client that holds the lock, if the [`holder`](Self::holder) is known.
     ///
-    /// The note is a short text that the other client chose. Unprintable characters in it are escaped.
+    /// The note is a short text that the holder attached to its lock with
+    /// [`LockRequest::note`](crate::LockRequest::note). Unprintable characters in it are escaped.
     ///
     /// # Examples
     ///

@@ -51,15 +51,15 @@ pub(crate) mod lease;
 ///
 /// * [`unlock`](Lock::unlock) releases the lock, and tells you whether you still held it.
 /// * Dropping the lock releases it in the background. Call [`Redlock::idle`](crate::Redlock::idle) before the
-///   program exits. Otherwise the release may never reach the servers, and the lock remains until its TTL
-///   expires.
+///   program exits. Without that call, the program can exit before the release is sent, and the lock then
+///   remains until its TTL expires.
 /// * [`forget`](Lock::forget) does not release the lock, so other clients must wait until its TTL expires.
 ///
 /// If you drop a lock while a task still has its [`Lease`], the release waits until every `Lease` is dropped.
 /// This gives the task time to stop before another client acquires the lock.
 ///
-/// A lock with a [`min_hold`](crate::LockRequest::min_hold) is not released before that time has passed. If
-/// you unlock or drop it earlier, its keys expire when the minimum hold ends.
+/// A lock with a minimum hold time ([`min_hold`](crate::LockRequest::min_hold)) is not released before that
+/// time has passed. If you unlock or drop the lock earlier, its keys expire when the minimum hold ends.
 #[must_use = "dropping a lock releases it; bind it with `let lock = ..`, because `let _ = ..` drops it"]
 pub struct Lock {
     state: Share,
@@ -108,8 +108,8 @@ impl Lock {
 
     /// Returns the lock's name without the [`key_prefix`](crate::RedlockBuilder::key_prefix).
     ///
-    /// After [`lock_any`](crate::Redlock::lock_any), this is the name that was acquired. If the lock covers
-    /// several resources, this is the first resource's name.
+    /// After [`lock_any`](crate::Redlock::lock_any), the result is the candidate name that `lock_any`
+    /// acquired. If the lock covers several resources, the result is the first resource's name.
     ///
     /// # Examples
     ///
@@ -146,10 +146,10 @@ impl Lock {
         &self.state.claim.resources
     }
 
-    /// Returns the random token that identifies this holder on the servers.
+    /// Returns the lock token, a random value that identifies this holder on the servers.
     ///
-    /// Keep the token secret, because any client that knows it can release the lock. It is not the same as
-    /// the [fencing token](Lock::fence).
+    /// Keep the lock token secret, because any client that knows it can release the lock. The lock token is
+    /// not the same as the [fencing token](Lock::fence).
     ///
     /// # Examples
     ///
@@ -194,13 +194,15 @@ impl Lock {
     ///
     /// # Ordering
     ///
-    /// Each server keeps a counter for each resource. While the servers keep those counters, no two locks on
-    /// a resource get the same token, and a later lock always gets a higher token.
+    /// Fencing tokens come from counters, and each server keeps one counter for each resource. While the
+    /// servers keep those counters, no two locks on a resource get the same fencing token, and a later lock
+    /// always gets a higher one.
     ///
     /// A counter expires a day after its last use by default (see
     /// [`fence_counter_ttl`](crate::RedlockBuilder::fence_counter_ttl)), and a server that restarts without
-    /// its data loses it too. The count then starts again from the wall clock. In that case, the order
-    /// depends on the clocks of the clients and servers being roughly right.
+    /// its data loses its counters too. A new counter starts from the wall-clock time, in microseconds since
+    /// 1970. New fencing tokens are then higher than the old ones only if that time exceeds the lost counter,
+    /// which depends on the clocks of the clients and servers being roughly right.
     ///
     /// A fencing token is always below 2^53. Extending the lock does not change it.
     #[must_use]
@@ -224,11 +226,12 @@ impl Lock {
     /// # }
     /// ```
     ///
-    /// This method reads the local clock and sends no request. It therefore works during a network partition,
-    /// but does not notice deleted keys until the next extension.
+    /// This method reads the local clock and sends no request. It therefore works during a network partition.
+    /// If the lock's keys are deleted on the servers, the method keeps returning `true` until the next
+    /// extension finds them missing or the lock expires.
     ///
-    /// Your process can be paused between this check and its next step. If a late write could do harm, also
-    /// use a [fencing token](Lock::fence).
+    /// Your process can be paused between this check and its next step, and the lock can expire during the
+    /// pause. If a write after the expiry could do harm, also use a [fencing token](Lock::fence).
     #[must_use]
     pub fn is_valid(&self) -> bool {
         self.state.remaining().is_some()
@@ -236,8 +239,10 @@ impl Lock {
 
     /// Returns how long the lock remains valid if it is not extended, or zero if it is no longer valid.
     ///
-    /// A new lock is valid for its TTL, minus the time that acquiring it took, minus an allowance for
-    /// [clock drift](crate::RedlockBuilder::drift_factor).
+    /// A new lock is valid for `ttl - took - drift`. Here, [`took`](Self::took) is the duration of the
+    /// successful attempt, and `drift` is the allowance for [clock
+    /// drift](crate::RedlockBuilder::drift_factor), by default `ttl * 0.01 + 2 ms`. For example, a 10 s lock
+    /// that took 5 ms to acquire is valid for 9.893 s.
     ///
     /// # Examples
     ///
@@ -258,7 +263,8 @@ impl Lock {
 
     /// Returns how many attempts it took to acquire the lock, including the successful attempt.
     ///
-    /// Waiting in the queue behind other calls of the same lock manager does not count as an attempt.
+    /// Calls on one [`Redlock`](crate::Redlock) that want the same lock queue up inside the process. Waiting
+    /// in that queue does not count as an attempt.
     #[must_use]
     pub fn attempts(&self) -> u32 {
         self.attempts
@@ -349,11 +355,13 @@ impl Lock {
     ///   keys. Stop the work that the lock protects.
     /// * [`Error::NoQuorum`] or [`Error::Rejected`] if no quorum confirmed the extension. The lock keeps its
     ///   remaining validity, so you can try again.
-    /// * [`Error::InvalidRequest`] if `ttl` is too short or too long.
+    /// * [`Error::InvalidRequest`] if `ttl` does not exceed the allowance for [clock
+    ///   drift](crate::RedlockBuilder::drift_factor), or if `ttl` exceeds
+    ///   [`max_ttl`](crate::RedlockBuilder::max_ttl) or [`MAX_TTL`](crate::MAX_TTL).
     ///
     /// # Cancellation
     ///
-    /// Dropping the future leaves the validity as it was.
+    /// Dropping the future does not change how long the lock [remains valid](Self::remaining).
     pub async fn extend(&mut self, ttl: Duration) -> Result<(), Error> {
         let ttl = self.state.nodes.ttl(ttl)?;
         self.state.extend(ttl).await?;
@@ -377,7 +385,8 @@ impl Lock {
     /// ```
     ///
     /// This method makes one attempt, and returns as soon as the replies of a quorum decide the outcome. It
-    /// releases the lock even if a task still has a [`Lease`], so wait for such tasks first.
+    /// releases the lock even if a task still has a [`Lease`]. Wait for such tasks first, or they can still
+    /// be working when another client acquires the lock.
     ///
     /// If the lock's [`min_hold`](crate::LockRequest::min_hold) has not passed yet, the lock is not released.
     /// Its keys are set to expire when the minimum hold ends, and the result is [`UnlockOutcome::Kept`].
@@ -385,8 +394,9 @@ impl Lock {
     /// # Errors
     ///
     /// Returns [`Error::NoQuorum`] or [`Error::Rejected`] if the lock was still valid, but too few servers
-    /// replied successfully to tell whether they held it. You no longer hold the lock in that case either.
-    /// The library retries the release in the background until it succeeds or the keys have expired.
+    /// replied successfully to tell whether they held it. Even after such an error, you no longer hold the
+    /// lock. The library retries the release in the background until the release succeeds or the keys have
+    /// expired.
     ///
     /// # Cancellation
     ///
@@ -434,8 +444,9 @@ impl Lock {
 
     /// Converts the lock into plain data, so that you can transfer it to another process.
     ///
-    /// The other process takes the lock over with [`Redlock::from_parts`](crate::Redlock::from_parts). The
-    /// lock is not released in between. If no process takes it over, it expires at the end of its TTL.
+    /// The other process becomes the holder by calling [`Redlock::from_parts`](crate::Redlock::from_parts).
+    /// The lock is not released in between. If no process calls `from_parts`, the lock expires at the end of
+    /// its TTL.
     ///
     /// # Examples
     ///
@@ -455,7 +466,7 @@ impl Lock {
     /// The lock's leases in this process become invalid immediately.
     ///
     /// The transfer covers only the servers that have confirmed the lock. If a request to another server is
-    /// still unanswered, any keys that it creates are removed in the background.
+    /// still unanswered, any keys that the request creates are removed in the background.
     #[must_use]
     pub fn into_parts(mut self) -> LockParts {
         self.armed = false;
@@ -526,11 +537,12 @@ pub enum UnlockOutcome {
     /// held it in the meantime.
     NotHeld,
     /// The lock still excludes other clients, because its [`min_hold`](crate::LockRequest::min_hold) has not
-    /// passed. The keys expire when the minimum ends, even if this process exits.
+    /// passed. The keys expire when the minimum hold ends, even if this process exits.
     #[non_exhaustive]
     Kept {
         /// The shortest time for which no other client can acquire the lock. The keys outlive this time by
-        /// the drift allowance, or by up to a TTL on a server that could not be reached.
+        /// the allowance for [clock drift](crate::RedlockBuilder::drift_factor). A server that the release
+        /// could not reach keeps them for up to one TTL longer than this time.
         remaining: Duration,
     },
     /// A quorum still held the lock, but a task has a clone of its [`Lease`], so the lock is released when
@@ -544,8 +556,8 @@ pub enum UnlockOutcome {
 /// [`Lock::into_parts`] creates this value, and [`Redlock::from_parts`](crate::Redlock::from_parts) turns it
 /// back into a lock. If several processes receive the same parts, at most one of them acquires the lock.
 ///
-/// Treat the parts as a secret. They contain the lock's token, and any client that knows the token can take
-/// over, extend or release the lock.
+/// Treat the parts as a secret. They contain the [lock token](Token), and any client that knows the lock
+/// token can take over, extend or release the lock.
 ///
 /// With the `serde` feature, you can serialize the parts. If the two processes may run different versions of
 /// this library, choose a format that names its fields, such as JSON. A format without field names cannot
@@ -556,13 +568,13 @@ pub enum UnlockOutcome {
 pub struct LockParts {
     /// The keys that the lock covers, including any key prefix.
     pub resources: Vec<String>,
-    /// The token that is stored in the lock's keys.
+    /// The lock token, which is the random value stored in the lock's keys.
     pub token: Token,
     /// The TTL with which the lock was last acquired or extended.
     pub ttl: Duration,
-    /// The validity that remained when [`Lock::into_parts`] was called. If it is longer than `ttl`, the new
-    /// holder requests this validity instead, so that a transfer never shortens the lock. The default is
-    /// zero.
+    /// The validity that remained when [`Lock::into_parts`] was called. If `remaining` is longer than `ttl`,
+    /// the new holder asks the servers for a validity of `remaining` instead, so that a transfer never
+    /// shortens the lock. The default is zero.
     #[cfg_attr(feature = "serde", serde(default))]
     pub remaining: Duration,
     /// The longest TTL that was ever requested for this lock, which limits how long its keys can remain on a
@@ -574,7 +586,8 @@ pub struct LockParts {
     #[cfg_attr(feature = "serde", serde(default))]
     pub max_hold: Option<Duration>,
     /// How much of the [`min_hold`](crate::LockRequest::min_hold) remained when [`Lock::into_parts`] was
-    /// called. It counts from the moment of the takeover. The default is `None`, which means that the lock
+    /// called. This time starts to run when the new holder calls
+    /// [`Redlock::from_parts`](crate::Redlock::from_parts). The default is `None`, which means that the lock
     /// can be released at any time.
     #[cfg_attr(feature = "serde", serde(default))]
     pub min_hold: Option<Duration>,
@@ -588,10 +601,11 @@ pub struct LockParts {
 }
 
 impl LockParts {
-    /// Creates the parts of an existing lock from its keys, its token and the TTL that it should get.
+    /// Creates the parts of an existing lock from its keys and its [lock token](Token). `ttl` is the TTL that
+    /// the lock gets when you pass the parts to [`Redlock::from_parts`](crate::Redlock::from_parts).
     ///
-    /// Use this to take over a lock that another Redlock library acquired. A process that has saved its token
-    /// can also use it to take its own lock back after a restart.
+    /// Use this function to become the holder of a lock that another Redlock library acquired. A process that
+    /// has saved its lock token can also use this function to take its own lock back after a restart.
     ///
     /// # Examples
     ///

@@ -29,8 +29,8 @@ pub use self::register::{FencedRegister, StaleFence};
 
 /// An in-memory server that lets you test code that uses locks without running Redis.
 ///
-/// It follows the contract of [`LockBackend`] like a real server, and uses the runtime's clocks to expire
-/// keys. A test can pause it, slow it down, make its requests fail or erase its data.
+/// It follows the contract of [`LockBackend`] like a real server, and uses the clock of its [`Runtime`] to
+/// expire keys. A test can pause the server, slow it down, make its requests fail or erase its data.
 ///
 /// Clones are cheap and refer to the same server, so a test can give one clone to the lock manager and keep
 /// another to inject faults. Create each server with its own call to [`new`](Self::new): two clones in one
@@ -97,8 +97,8 @@ impl MemoryBackend {
 
     /// Pauses the server, as SIGSTOP pauses a process.
     ///
-    /// Requests queue up until you call [`resume`](Self::resume). They then run even if their callers have
-    /// stopped waiting.
+    /// Requests queue up until you call [`resume`](Self::resume). The queued requests then run even if their
+    /// callers have stopped waiting.
     ///
     /// # Examples
     ///
@@ -222,7 +222,7 @@ impl MemoryBackend {
         self.node.state().failures = Some((requests, Failure::LoseReply));
     }
 
-    /// Removes all keys, fencing counters and notes, like Redis's `FLUSHALL`.
+    /// Removes all keys, [fencing counters](Self::counter) and [notes](Self::note), like Redis's `FLUSHALL`.
     ///
     /// Use this method to test how your code handles a lost lock.
     ///
@@ -327,28 +327,30 @@ impl MemoryBackend {
         self.node.state().counters.get(resource, now).map(|counter| *counter.value())
     }
 
-    /// Sets the fencing counter of a resource to any value, even a lower one. The counter gets a TTL of
-    /// [`MAX_TTL`].
+    /// Sets the [fencing counter](Self::counter) of a resource to any value, even one below the current
+    /// value. The counter gets a TTL of [`MAX_TTL`].
     pub fn set_counter(&self, resource: &str, counter: NonZeroU64) {
         let expires = self.node.runtime.now() + MAX_TTL;
         self.node.change(|state| state.counters.put(resource, counter, expires));
     }
 
-    /// Removes the fencing counter of a resource, to simulate a server that has lost data.
+    /// Removes the [fencing counter](Self::counter) of a resource, to simulate a server that has lost data.
     pub fn remove_counter(&self, resource: &str) {
         self.node.change(|state| state.counters.remove(resource));
     }
 
     /// Returns the [note](crate::Note) stored for a key, or `None` if there is no note or it has expired.
     ///
-    /// This method returns the note even if the client that wrote it no longer holds the key.
+    /// A note is a short text with which a holder describes itself. This method returns the note even if the
+    /// client that wrote it no longer holds the key.
     #[must_use]
     pub fn note(&self, resource: &str) -> Option<String> {
         let now = self.node.runtime.now();
         self.node.state().notes.get(resource, now).map(|note| note.value().text.clone())
     }
 
-    /// Returns the number of [readers](crate::LockRequest::shared) that hold a key.
+    /// Returns the number of readers, which are clients with a [shared lock](crate::LockRequest::shared),
+    /// that hold a key.
     ///
     /// While a key has readers, its value is the text `(shared)`.
     #[must_use]
@@ -516,7 +518,8 @@ impl LockBackend for MemoryBackend {
         self.name.as_deref()
     }
 
-    /// Returns this server's unique ID, with settings that describe a safely configured primary.
+    /// Returns this server's unique ID, with the settings of a primary that has no
+    /// [`ServerRisk`](crate::node::ServerRisk).
     fn server(&self) -> Option<Arc<ServerInfo>> {
         Some(self.node.info.clone())
     }

@@ -6,18 +6,18 @@ use crate::token::entropy::Draw;
 
 pub(crate) mod entropy;
 
-/// The random value that is stored in a lock's keys and identifies the holder.
+/// A lock token: the random value that is stored in a lock's keys and identifies the holder.
 ///
 /// Only a client that knows the token can extend or release the lock. Each attempt to acquire a lock uses a
-/// new token of 160 random bits, written as 40 lowercase hex digits. This token is not the same as a
+/// new token of 160 random bits, written as 40 lowercase hex digits. A lock token is not the same as a
 /// [fencing token](crate::Lock::fence).
 ///
-/// To keep tokens out of logs, `Debug` prints only the [prefix](Self::prefix).
+/// To keep tokens out of logs, `Debug` prints only the [first eight digits](Self::prefix).
 ///
 /// # Examples
 ///
-/// You can parse a token that you saved, or that another Redlock library created. It must consist of 32 to
-/// 128 ASCII hex digits, which is at least 128 bits.
+/// You can parse a token that you saved, or that another Redlock library created. The text must consist of 32
+/// to 128 ASCII hex digits. The minimum of 32 digits corresponds to 128 bits.
 ///
 /// ```
 /// use redlock_core::Token;
@@ -33,8 +33,8 @@ pub struct Token(Arc<str>);
 impl Token {
     /// The number of digits in a token's [prefix](Self::prefix).
     ///
-    /// The prefix is long enough to tell holders apart. It is safe to show, because at least three quarters
-    /// of the token remain hidden.
+    /// The prefix is long enough to tell holders apart. It is safe to show, because a lock token has at least
+    /// 32 digits, so at least 24 digits (96 bits) remain hidden.
     pub const PREFIX_LEN: usize = 8;
 
     /// Generates a new token. `now`: the wall clock.
@@ -72,15 +72,16 @@ impl Token {
         found.then_some(cut)
     }
 
-    /// Returns the first [`PREFIX_LEN`](Self::PREFIX_LEN) digits of the token, which are safe to log.
+    /// Returns the first [`PREFIX_LEN`](Self::PREFIX_LEN) digits of the lock token, which are safe to log.
     ///
-    /// Errors, events and `inspect` identify a holder by this prefix.
+    /// Error messages, log events and [`Redlock::inspect`](crate::Redlock::inspect) identify a holder by
+    /// these digits.
     #[must_use]
     pub fn prefix(&self) -> &str {
         &self.0[..Self::PREFIX_LEN]
     }
 
-    /// Returns the whole token, as it is stored on the servers.
+    /// Returns the whole lock token, as it is stored on the servers.
     ///
     /// Do not log this value, because any client that knows it can release the lock.
     #[must_use]

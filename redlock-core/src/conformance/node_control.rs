@@ -12,7 +12,8 @@ use crate::memory::MemoryBackend;
 /// [`Suite::node`](super::Suite::node). Every method is optional. The suite skips the checks that need a
 /// method you have not implemented, and reports why.
 ///
-/// A method must return only after the fault has taken effect. It may block its thread until then.
+/// A method must return only after the fault has taken effect. The method is allowed to block its thread
+/// while it waits.
 ///
 /// # Examples
 ///
@@ -49,7 +50,8 @@ pub trait NodeControl: fmt::Debug + Send + Sync {
     /// Do not use Redis's total command count, because it includes the commands that scripts run. With
     /// [`Dialect::scripts`](crate::redis::Dialect::scripts), each request is one `EVAL`, so you can return
     /// the number of calls that `INFO commandstats` lists under `cmdstat_eval`. That number is too high if
-    /// the backend uses a [`ServerProbe`](crate::redis::ServerProbe), because the probe also sends `EVAL`.
+    /// the backend uses a [`ServerProbe`](crate::redis::ServerProbe), which asks the server about its
+    /// identity and settings with an `EVAL` of its own.
     async fn commands(&self) -> Option<u64> {
         None
     }

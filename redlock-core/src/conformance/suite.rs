@@ -110,22 +110,23 @@ impl<'a> Suite<'a> {
 
     /// Sets the TTL of the keys that the suite uses to test expiry. The default is [`DEFAULT_TTL`].
     ///
-    /// A key may outlive its TTL by 25% (see [`LATE_SHARE`]), so set a longer TTL if your server is slow to
-    /// remove expired keys. Values below 20 ms are raised to 20 ms.
+    /// The suite reports a violation if a key still exists after `ttl * 1.25` (see [`LATE_SHARE`]). A longer
+    /// TTL widens that margin, so set one if your server is slow to remove expired keys. Values below 20 ms
+    /// are raised to 20 ms.
     ///
-    /// If the machine is too busy for a check to reach a result, the suite repeats the check with twice the
-    /// TTL, up to 16 times the value that you set.
+    /// If the machine is too busy for a check to reach a result, the suite repeats the check with `ttl * 2`,
+    /// then `ttl * 4`, and so on up to `ttl * 16`.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = ttl.max(Duration::from_millis(20));
         self
     }
 
-    /// Sets the run ID, which the suite includes in its key names and tokens to keep runs apart.
+    /// Sets the run ID, which the suite includes in its key names and lock tokens to keep runs apart.
     ///
-    /// The default is random. Set a fixed ID if you need reproducible names and tokens, for example in a
-    /// simulation. If the backend supports fencing tokens, do not reuse an ID on the same server within ten
-    /// minutes, because the previous run's counters still exist.
+    /// The default is random. Set a fixed ID if you need reproducible key names and lock tokens, for example
+    /// in a simulation. If the backend supports fencing tokens, do not reuse an ID on the same server within
+    /// ten minutes, because the previous run's fencing counters still exist and the checks expect new ones.
     #[must_use]
     pub fn run(mut self, run: u64) -> Self {
         self.run = run;
@@ -256,7 +257,8 @@ pub const DEFAULT_SLACK: Duration = Duration::from_secs(2);
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default for [`Suite::ttl`]: the TTL of the keys that the suite uses to test expiry.
 pub const DEFAULT_TTL: Duration = Duration::from_millis(200);
-/// The tolerance for late expiry: a key may outlive its TTL by `ttl / LATE_SHARE`, which is 25%.
+/// The tolerance for late expiry: the suite accepts a key that outlives its TTL by up to `ttl / LATE_SHARE`,
+/// which is 50 ms for the default TTL of 200 ms.
 pub const LATE_SHARE: u32 = 4;
 /// How long a backend may take to work again after its server has resumed or restarted.
 pub const RECOVERY: Duration = Duration::from_secs(10);

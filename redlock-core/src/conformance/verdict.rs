@@ -6,11 +6,12 @@ use std::{collections::BTreeMap, error::Error, fmt};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Clause {
-    /// Clause 1: a key belongs to the token that it holds, and only that token can extend or release it.
+    /// Clause 1: a held key stores its holder's lock token, and only a request with that lock token can
+    /// extend or release the key.
     HeldByToken = 1,
     /// Clause 2: a request for several keys is atomic.
     AllOrNothing,
-    /// Clause 3: repeating a request with the same token is harmless.
+    /// Clause 3: repeating a request with the same lock token is harmless.
     Idempotent,
     /// Clause 4: extending a key never makes it expire sooner.
     ExtendNeverShortens,
@@ -20,17 +21,20 @@ pub enum Clause {
     OneRoundTrip,
     /// Clause 7: a request ends by its timeout, and nothing is sent afterwards.
     BoundedByTimeout,
-    /// Clause 8: an error's kind says whether the request may have run, and whether a retry can help.
+    /// Clause 8: an error's kind says whether the server could have run the request, and whether a retry can
+    /// help.
     ClassifiedErrors,
     /// Clause 9: a server has the same unique ID on every connection.
     OneIdentity,
-    /// Clause 10: a watch waits while its keys are held, and completes when they become free.
+    /// Clause 10: a [`watch`](crate::LockBackend::watch) request waits while its keys are held, and completes
+    /// when they become free.
     WatchMissesNothing,
-    /// Clause 11: a fencing counter outlives its key and never decreases.
+    /// Clause 11: the counter that issues a key's fencing tokens outlives the key and never decreases.
     CountersOnlyGrow,
     /// Clause 12: a backend never overstates its server's uptime.
     UptimeNeverTooLong,
-    /// Clause 13: a note never affects a lock.
+    /// Clause 13: a [note](crate::node::Note), the text with which a holder describes itself, never affects a
+    /// lock.
     NoteChangesNoLock = 13,
     /// Clause 14: readers exclude writers, but not other readers.
     ReadersShare = 14,
@@ -277,9 +281,9 @@ impl Error for Violations {}
 
 /// The report for a backend that keeps the contract.
 ///
-/// A backend can keep the contract and still lack protections, because only three methods are required.
-/// Printing the report lists the missing protections first, and then the number of skipped checks for each
-/// reason.
+/// A backend can keep the contract and still lack protections such as fencing tokens, because only `acquire`,
+/// `extend` and `release` are required. Printing the report lists the missing protections first, and then the
+/// number of skipped checks for each reason.
 #[derive(Clone, Debug, Default)]
 pub struct Passed {
     pub(super) passed: Vec<&'static str>,
@@ -299,8 +303,8 @@ impl Passed {
     /// A check is skipped if the backend lacks an optional feature, if the [`Suite`](super::Suite) lacks
     /// something that the check needs, or if the machine was too busy.
     ///
-    /// If the backend does not support shared locks or shortening, the checks of those features appear
-    /// neither in this list nor in [`passed`](Self::passed).
+    /// If the backend does not support shared locks or [`shorten`](crate::LockBackend::shorten), the checks
+    /// of those features appear neither in this list nor in [`passed`](Self::passed).
     #[must_use]
     pub fn skipped(&self) -> &[(&'static str, &'static str)] {
         &self.skipped

@@ -23,11 +23,12 @@ pub struct NodeReply {
     pub outcome: NodeOutcome,
     /// The server's counter for [fencing tokens](crate::Lock::fence), if the server granted a fenced lock.
     ///
-    /// For a lock on several resources, this is the highest of their counters. The counters of a quorum equal
-    /// the lock's fencing token, but the remaining servers may report a different number.
+    /// For a lock on several resources, the value is the highest of those resources' counters. In the replies
+    /// of an acquired lock, a quorum of the servers report a counter equal to the lock's fencing token. The
+    /// other servers can report a different number.
     pub fence: Option<NonZeroU64>,
-    /// The client that holds the lock on this server, if the server refused to grant the lock and identified
-    /// the holder.
+    /// The first digits of the current holder's [lock token](crate::Token), if the server refused to grant
+    /// the lock and identified the holder.
     pub holder: Option<HolderPrefix>,
 }
 
@@ -60,7 +61,8 @@ pub enum NodeOutcome {
     /// The server did not reply, or replied with an error.
     #[error("{}", with_sources(.0))]
     Failed(BackendError),
-    /// The server granted the request after the lock's validity had ended, so its vote does not count.
+    /// The server granted the request after the lock had already expired on the client's clock, so the grant
+    /// does not count toward the quorum.
     #[error("replied too late")]
     Late,
     /// The server had not replied yet when the attempt ended, usually because the other servers had already

@@ -36,18 +36,20 @@ use crate::{
 ///
 /// # When the lock is extended
 ///
-/// The lock is extended at intervals of between a third and a half of its TTL. The intervals are random, so
-/// that locks that were acquired together are not all extended together. A failed extension is retried after
-/// 10% of the TTL, until an extension succeeds or the lock expires. These intervals are shorter if the
-/// allowance for clock drift exceeds a third of the TTL.
+/// The lock is extended at intervals of between `ttl / 3` and `ttl / 2`, which is every 10 to 15 s for a TTL
+/// of 30 s. The intervals are random, so that locks that were acquired together are not all extended
+/// together. A failed extension is retried every `ttl / 10`, until an extension succeeds or the lock expires.
+/// If the allowance for [clock drift](crate::RedlockBuilder::drift_factor) exceeds `ttl / 3`, these formulas
+/// use `1.5 * (ttl - drift)` in place of `ttl`, so that each extension is still due before the lock expires.
 ///
-/// A lock with a long [`min_hold`](crate::LockRequest::min_hold) is extended just as often, because an
-/// extension also restores the keys on a server that has lost them. Such an extension covers the rest of the
-/// minimum hold if that is longer than the TTL.
+/// A lock with a long [`min_hold`](crate::LockRequest::min_hold) is extended at the same intervals, even
+/// though it is not about to expire. The reason is that an extension also restores the keys on a server that
+/// has lost them. Such an extension lasts for the TTL or for the rest of the minimum hold, whichever is
+/// longer.
 ///
-/// Each lock manager uses one background task per runtime for all its guards. The task starts with the first
-/// guard and ends with the last. If the task falls behind, it first extends the locks that are closest to
-/// expiring.
+/// Each lock manager uses one background task per async runtime for all its guards. The task starts with the
+/// first guard and ends with the last. If the task falls behind, it first extends the locks that are closest
+/// to expiring.
 #[must_use = "dropping a lock releases it; bind it with `let lock = ..`, because `let _ = ..` drops it"]
 pub struct KeepAlive {
     /// Dropped first: a lock that is being released is not extended.
@@ -89,7 +91,7 @@ impl KeepAlive {
 
     /// Returns the lock's fencing token, or `None` if the lock was acquired without fencing.
     ///
-    /// [`Lock::fence`] explains how to use the token.
+    /// [`Lock::fence`] explains how to use a fencing token.
     #[must_use]
     pub fn fence(&self) -> Option<NonZeroU64> {
         self.lock.fence()
@@ -138,8 +140,8 @@ impl KeepAlive {
     /// # }
     /// ```
     ///
-    /// This method completes when the validity ends, even during a network partition. It completes earlier if
-    /// an extension finds that the servers no longer have the lock's keys.
+    /// This method completes when the lock expires, even during a network partition, because it uses a local
+    /// timer. It completes earlier if an extension finds that the servers no longer have the lock's keys.
     ///
     /// # Cancellation
     ///
@@ -179,7 +181,8 @@ impl KeepAlive {
     /// ```
     ///
     /// This method releases the lock even if a task still has a [`Lease`], so wait for such tasks first.
-    /// [`Lock::unlock`] describes what happens to a lock with a minimum hold time.
+    /// Otherwise they can still be working when another client acquires the lock. [`Lock::unlock`] describes
+    /// what happens to a lock with a minimum hold time.
     ///
     /// # Errors
     ///

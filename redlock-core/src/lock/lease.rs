@@ -52,9 +52,9 @@ use crate::{
 ///
 /// # Leases delay the release of a dropped lock
 ///
-/// Dropping a lock invalidates its leases immediately, but the tasks that have them may still be working.
-/// Other clients therefore cannot acquire the lock until every `Lease` is dropped or the TTL expires. An
-/// explicit [`unlock`](crate::Lock::unlock) does not wait for leases.
+/// Dropping a lock invalidates its leases immediately, but the tasks that have them may still be working. The
+/// library therefore delays the release, and other clients cannot acquire the lock until every `Lease` is
+/// dropped or the TTL expires. An explicit [`unlock`](crate::Lock::unlock) does not wait for leases.
 #[derive(Clone)]
 pub struct Lease {
     state: Share,
@@ -106,8 +106,8 @@ impl Lease {
 
     /// Returns the lock's name without the [`key_prefix`](crate::RedlockBuilder::key_prefix).
     ///
-    /// After [`lock_any`](crate::Redlock::lock_any), this is the name that was acquired. If the lock covers
-    /// several resources, this is the first resource's name.
+    /// After [`lock_any`](crate::Redlock::lock_any), the result is the candidate name that `lock_any`
+    /// acquired. If the lock covers several resources, the result is the first resource's name.
     #[must_use]
     pub fn name(&self) -> &str {
         self.state.name()
@@ -122,7 +122,7 @@ impl Lease {
 
     /// Returns the lock's fencing token, or `None` if the lock was acquired without fencing.
     ///
-    /// [`Lock::fence`](crate::Lock::fence) explains how to use the token.
+    /// [`Lock::fence`](crate::Lock::fence) explains how to use a fencing token.
     ///
     /// # Examples
     ///
@@ -157,8 +157,9 @@ impl Lease {
     /// # }
     /// ```
     ///
-    /// This method uses a local timer, so it completes when the validity ends even during a network
-    /// partition. It sends no request, so it does not notice deleted keys until the next extension.
+    /// This method uses a local timer, so it completes when the lock expires, even during a network
+    /// partition. It sends no request. If the lock's keys are deleted on the servers, the method keeps
+    /// waiting until the next extension finds them missing or the lock expires.
     ///
     /// # Cancellation
     ///

@@ -7,11 +7,11 @@ use std::{
 
 /// An in-memory value that rejects stale fencing tokens, for use in unit tests.
 ///
-/// Use it in place of a database that checks fencing tokens. The register remembers the highest token that it
-/// has seen, and rejects every read or write with a lower token.
+/// Use it in place of a database that checks fencing tokens. The register remembers the highest [fencing
+/// token](crate::Lock::fence) that it has seen, and rejects every read or write with a lower one.
 ///
-/// Reads record their token too, which makes a read-modify-write sequence safe. Once a new holder has read
-/// the value, an earlier holder can no longer change it.
+/// The register also records the fencing token of each read, which makes a read-modify-write sequence safe.
+/// Once a new holder has read the value, an earlier holder can no longer change it.
 ///
 /// # Examples
 ///
@@ -44,24 +44,29 @@ impl<T> FencedRegister<T> {
         Self { state: Mutex::new(Written { value, highest: None }) }
     }
 
-    /// Replaces the value, and rejects tokens lower than `fence` from now on.
+    /// Replaces the value, and records `fence` as the highest fencing token seen.
     ///
-    /// A holder can write any number of times with the same token.
+    /// After this call, any read or write with a lower fencing token fails. A holder can write any number of
+    /// times with the same fencing token.
     ///
     /// # Errors
     ///
-    /// Returns [`StaleFence`] and leaves the value unchanged if the register has seen a higher token.
+    /// Returns [`StaleFence`] and leaves the value unchanged if the register has seen a fencing token higher
+    /// than `fence`.
     pub fn write(&self, fence: NonZeroU64, value: T) -> Result<(), StaleFence> {
         self.admit(fence)?.value = value;
         Ok(())
     }
 
-    /// Returns a clone of the value, and rejects tokens lower than `fence` from now on.
+    /// Returns a clone of the value, and records `fence` as the highest fencing token seen.
+    ///
+    /// After this call, any read or write with a lower fencing token fails. An earlier holder therefore
+    /// cannot change the value that you have just read.
     ///
     /// # Errors
     ///
-    /// Returns [`StaleFence`] if the register has seen a higher token. The caller has lost its lock and
-    /// should stop.
+    /// Returns [`StaleFence`] if the register has seen a fencing token higher than `fence`. A higher fencing
+    /// token belongs to a later holder, so the caller has lost its lock and should stop.
     pub fn read(&self, fence: NonZeroU64) -> Result<T, StaleFence>
     where
         T: Clone,
@@ -69,7 +74,8 @@ impl<T> FencedRegister<T> {
         Ok(self.admit(fence)?.value.clone())
     }
 
-    /// Returns a clone of the value without checking or recording a token. Use it in a test's assertions.
+    /// Returns a clone of the value without checking or recording a fencing token. Use this method in a
+    /// test's assertions.
     #[must_use]
     pub fn get(&self) -> T
     where
@@ -103,7 +109,7 @@ impl<T> FencedRegister<T> {
 
 /// The error that a [`FencedRegister`] returns for an outdated fencing token.
 ///
-/// It means that another client has acquired the lock since the token was issued.
+/// The error means that another client has acquired the lock since the rejected fencing token was issued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the fencing token {fence} is stale: a later holder has already used token {highest}")]
 #[non_exhaustive]

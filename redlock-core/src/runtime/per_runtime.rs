@@ -9,8 +9,8 @@ use super::tokio::Own;
 /// A container that keeps a separate value, such as a connection, for each tokio runtime.
 ///
 /// This type is for authors of a [`LockBackend`](crate::LockBackend). A connection makes progress only while
-/// the runtime that opened it does. If two runtimes shared a connection, callers on one runtime would stall
-/// whenever the other runtime was blocked or not being driven.
+/// the tokio runtime that opened it is running its tasks. If two runtimes shared a connection, callers on one
+/// runtime would stall whenever the other runtime was blocked or not being driven.
 ///
 /// # Examples
 ///
@@ -26,9 +26,10 @@ use super::tokio::Own;
 ///
 /// Each runtime's value is dropped when that runtime shuts down.
 ///
-/// A caller outside tokio gets the value of a multi-thread runtime, if such a value exists. A program with
-/// one multi-thread runtime therefore needs only one value, whichever thread calls. Otherwise, all callers
-/// outside tokio share one additional value. Without the `tokio` feature, that shared value is the only one.
+/// A caller outside tokio gets the value that was created for a multi-thread runtime, if there is one. A
+/// program with one multi-thread runtime therefore needs only one value, whichever thread calls. If no
+/// multi-thread runtime has a value yet, all callers outside tokio share one additional value. Without the
+/// `tokio` feature, that shared value is the only one.
 pub struct PerRuntime<T> {
     make: Box<dyn Fn() -> T + Send + Sync>,
     shared: OnceLock<Arc<T>>,
@@ -49,7 +50,7 @@ impl<T: Send + Sync + 'static> PerRuntime<T> {
         }
     }
 
-    /// Returns the value for the runtime that the caller is in.
+    /// Returns the value for the caller's tokio runtime, and creates that value on first use.
     #[inline]
     pub fn get(&self) -> Arc<T> {
         self.get_or_borrow(|| true)

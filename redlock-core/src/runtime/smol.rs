@@ -8,9 +8,9 @@ use super::{BoxFuture, Runtime, after_first_step};
 
 /// The [`Runtime`] for smol, which uses smol's timers and its global executor.
 ///
-/// The global executor has its own threads (one by default, or as many as `SMOL_THREADS` says). You can
-/// therefore use and drop locks on any thread and under any executor. Background work continues even while
-/// your own thread is blocked.
+/// The global executor has its own threads (one by default, or as many as the `SMOL_THREADS` environment
+/// variable says). The library's background tasks run on those threads, so you can use and drop locks on any
+/// thread and under any executor. Background work continues even while your own thread is blocked.
 ///
 /// # Examples
 ///
@@ -30,8 +30,8 @@ use super::{BoxFuture, Runtime, after_first_step};
 /// host has paused a virtual machine.
 ///
 /// Timers stop during a suspension on every system. Even with a correct clock, an extension or a wait for
-/// `lost()` may therefore be late after a resume. The delay is at most 10% of the wait, or one second if that
-/// is longer.
+/// `lost()` may therefore be late after a resume. The extra delay is at most `max(wait / 10, 1 s)`, where
+/// `wait` is the full length of the interrupted wait. For example, a wait of 60 s ends at most 6 s late.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct SmolRuntime;

@@ -34,10 +34,10 @@ pub(super) use self::values::Own;
 ///
 /// # Which runtime does the work
 ///
-/// Each call runs on the runtime of its caller. A lock manager therefore keeps working after the runtime that
-/// created it has shut down, and a `static` manager can serve every `#[tokio::test]`. Pausing tokio's clock
-/// also pauses the manager, which is useful for tests with
-/// [in-memory servers](crate::MemoryBackend#a-paused-clock).
+/// Each call runs on the tokio runtime of its caller, whichever runtime this `TokioRuntime` was created for.
+/// A lock manager therefore keeps working after the tokio runtime that created it has shut down, and a
+/// `static` manager can serve every `#[tokio::test]`. Pausing tokio's clock also pauses the manager, which is
+/// useful for tests with [in-memory servers](crate::MemoryBackend#a-paused-clock).
 ///
 /// A lock is extended on the runtime that called `keep_alive` or `using`, and only while that runtime makes
 /// progress. The lock can expire while all worker threads are blocked, or while no `block_on` call drives a
@@ -45,7 +45,8 @@ pub(super) use self::values::Own;
 ///
 /// Other background work, such as releasing a dropped lock, also runs on the caller's runtime. A
 /// current-thread runtime runs tasks only inside `block_on`. If you drop a lock just before `block_on`
-/// returns, the release may wait until the runtime is driven again or shuts down.
+/// returns, the release can be left unfinished. It then continues when you next call `block_on`, or when the
+/// runtime shuts down.
 ///
 /// # The library's own thread
 ///
@@ -53,9 +54,10 @@ pub(super) use self::values::Own;
 ///
 /// * It finishes the background work of a runtime that has shut down.
 /// * It runs background work that starts outside any runtime, for example when a plain thread drops a lock.
-///   If this `TokioRuntime` was created for a multi-thread runtime, that runtime does the work instead.
+///   The exception is a `TokioRuntime` that was created for a multi-thread tokio runtime, which sends such
+///   work to that tokio runtime instead.
 /// * It wakes the task that extends locks on a multi-thread runtime. Tokio's own timers are not reliable
-///   enough for this, because one blocking task can delay all of them.
+///   enough for extensions, because one blocking task can delay all of them.
 ///
 /// # Suspended machines
 ///
@@ -65,8 +67,8 @@ pub(super) use self::values::Own;
 /// host has paused a virtual machine.
 ///
 /// Timers stop during a suspension on every system. Even with a correct clock, an extension or a wait for
-/// `lost()` may therefore be late after a resume. The delay is at most 10% of the wait, or one second if that
-/// is longer.
+/// `lost()` may therefore be late after a resume. The extra delay is at most `max(wait / 10, 1 s)`, where
+/// `wait` is the full length of the interrupted wait. For example, a wait of 60 s ends at most 6 s late.
 #[derive(Clone, Debug)]
 pub struct TokioRuntime {
     handle: Handle,
@@ -76,8 +78,9 @@ pub struct TokioRuntime {
 impl TokioRuntime {
     /// Creates a `TokioRuntime` from the handle of a tokio runtime.
     ///
-    /// Use this to build a lock manager outside the runtime. Calls that are made inside a runtime still run
-    /// on the caller's runtime.
+    /// Use this function to build a lock manager in code that is not running on a tokio runtime. `handle` is
+    /// only a fallback for calls from threads that are outside every tokio runtime. A call from inside a
+    /// tokio runtime runs on that runtime, even if `handle` belongs to a different one.
     ///
     /// # Examples
     ///
@@ -93,9 +96,10 @@ impl TokioRuntime {
 
     /// Returns a `TokioRuntime` for the tokio runtime that the caller is running on.
     ///
-    /// Outside any runtime, it uses the library's own thread instead. You can therefore create a lock manager
-    /// anywhere, including in a `static`, and then use it from any runtime. The documentation of
-    /// [`TokioRuntime`] has an example.
+    /// Outside any tokio runtime, this function falls back to a runtime on [a thread that the library
+    /// starts](TokioRuntime#the-librarys-own-thread). You can therefore create a lock manager anywhere,
+    /// including in a `static`, and then use it from any runtime. The documentation of [`TokioRuntime`] has
+    /// an example.
     ///
     /// # Panics
     ///
@@ -110,8 +114,8 @@ impl TokioRuntime {
         }
     }
 
-    /// Returns a `TokioRuntime` for the caller's tokio runtime, without falling back to the library's own
-    /// thread.
+    /// Returns a `TokioRuntime` for the caller's tokio runtime, without falling back to [a thread that the
+    /// library starts](TokioRuntime#the-librarys-own-thread).
     ///
     /// # Errors
     ///
@@ -120,11 +124,12 @@ impl TokioRuntime {
         Handle::try_current().map(Self::new).map_err(|_| NoRuntime)
     }
 
-    /// Returns a `TokioRuntime` whose background tasks run only on this tokio runtime, and end when it shuts
-    /// down.
+    /// Returns a `TokioRuntime` whose background tasks run only on the tokio runtime that `self` was created
+    /// for, and end when that runtime shuts down.
     ///
-    /// Backend authors use this for the tasks that drive a connection. Moving such a task to another thread
-    /// would not help, because its socket stops working when the runtime shuts down.
+    /// By default, unfinished tasks move to a thread of the library when their tokio runtime shuts down.
+    /// Backend authors use `bound` for the tasks that drive a connection. Moving such a task would not help,
+    /// because its socket stops working when the runtime shuts down.
     #[must_use]
     pub fn bound(self) -> Self {
         Self { is_bound: true, ..self }
