@@ -376,8 +376,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Makes the node refuse new readers of a shared lock for `ttl`, so that a waiting writer gets its turn.
     ///
     /// The request affects only resources that currently have readers. Those readers keep their locks, and
-    /// writers are not blocked. If several requests cover the same resource, the one that ends last applies.
-    /// A request with a zero [`ttl`](HoldBack::ttl) admits new readers again, if its
+    /// the request itself does not delay writers. If several requests cover the same resource, the one that
+    /// ends last applies. A request with a zero [`ttl`](HoldBack::ttl) admits new readers again, if its
     /// [`owner`](HoldBack::owner) matches that of the request in force.
     ///
     /// The lock manager sends this request in the background, does not retry it, and ignores the result.

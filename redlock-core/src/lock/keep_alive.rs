@@ -39,8 +39,8 @@ use crate::{
 /// The lock is extended at intervals of between `ttl / 3` and `ttl / 2`, which is every 10 to 15 s for a TTL
 /// of 30 s. The intervals are random, so that locks that were acquired together are not all extended
 /// together. A failed extension is retried every `ttl / 10`, until an extension succeeds or the lock expires.
-/// If the allowance for [clock drift](crate::RedlockBuilder::drift_factor) exceeds `ttl / 3`, these formulas
-/// use `1.5 * (ttl - drift)` in place of `ttl`, so that each extension is still due before the lock expires.
+/// If the allowance for [clock drift](crate::RedlockBuilder::drift_factor) exceeds `ttl / 3`, all of these
+/// intervals are shortened, so that each extension is still due before the lock expires.
 ///
 /// A lock with a long [`min_hold`](crate::LockRequest::min_hold) is extended at the same intervals, even
 /// though it is not about to expire. The reason is that an extension also restores the keys on a server that

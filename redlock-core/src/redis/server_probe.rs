@@ -112,10 +112,10 @@ impl ServerProbe {
     /// The outcome of a probe determines when the server is probed again:
     ///
     /// * If the server reported its details, it is probed again on this connection only if
-    ///   [`uptime`](Self::uptime) has been called. A request then sends a probe once 5 s have passed since
-    ///   the last probe, because the server's role or settings may change. If the details came from a plain
-    ///   `INFO` instead of the script, every request sends a probe. Such a server is often behind a proxy,
-    ///   which keeps the connection open while the server restarts.
+    ///   [`uptime`](Self::uptime) has been called. In that case, a request includes a probe if the last
+    ///   probe is at least 5 s old, because the server's role or settings may change. If the details came
+    ///   from a plain `INFO` instead of the script, every request sends a probe. Such a server is often
+    ///   behind a proxy, which keeps the connection open while the server restarts.
     /// * If the server rejected the probe, or `ask` returned `None`, the server is not probed again on this
     ///   connection.
     /// * If three probes in a row got no reply, the number of requests between probes doubles with each

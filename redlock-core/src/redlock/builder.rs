@@ -540,8 +540,8 @@ impl RedlockBuilder {
     /// expired or been extended, because no TTL is longer than `max_ttl`. An extension stores the lock on a
     /// majority of the servers again.
     ///
-    /// Every client of the same servers must set the same `max_ttl`. By default the guard is off, and a TTL
-    /// can be as long as [`MAX_TTL`](crate::MAX_TTL).
+    /// Every client of the same servers must set the same `max_ttl`. By default the restart guard is off, and
+    /// a TTL can be as long as [`MAX_TTL`](crate::MAX_TTL).
     ///
     /// # Examples
     ///
@@ -565,7 +565,7 @@ impl RedlockBuilder {
     /// * The reply of a server whose uptime is unknown is reported as
     ///   [`Rejected`](crate::BackendErrorKind::Rejected), unless you set
     ///   [`unknown_uptime_votes`](Self::unknown_uptime_votes).
-    /// * The guard cannot detect a restart behind a proxy that keeps the client's connection open.
+    /// * The restart guard cannot detect a restart behind a proxy that keeps the client's connection open.
     pub fn max_ttl(mut self, max_ttl: Duration) -> Self {
         self.admission.max_ttl = Some(max_ttl);
         self

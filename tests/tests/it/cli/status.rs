@@ -195,7 +195,7 @@ fn a_job_does_not_run_on_nodes_within_their_guard() {
     let line = "run --no-wait --ttl 10s --max-ttl 1h x";
     let ended = CommandLine::new(&servers, line).script("true").finish();
     assert_eq!(ended.code, 69, "{ended:?}");
-    assert!(ended.err.contains("may have forgotten locks from before"), "{ended:?}");
+    assert!(ended.err.contains("may have lost earlier locks"), "{ended:?}");
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn a_user_without_info_is_a_warning_and_with_a_guard_a_rejection() {
     assert_eq!((ended.code, ended.out.matches(warning).count()), (0, 3), "{ended:?}");
     let ended = status("--max-ttl 1m");
     assert_eq!(ended.code, 78, "{ended:?}");
-    assert!(ended.out.contains("no vote: rejected: its server does not reveal how long"), "{ended:?}");
+    assert!(ended.out.contains("no vote: rejected: cannot determine the server's uptime"), "{ended:?}");
 }
 
 #[test]

@@ -111,7 +111,7 @@ async fn a_key_that_never_expires_is_named_when_it_keeps_the_lock_from_everybody
 ) {
     let servers = Server::start_some(3);
     let redlock = adapter.manager(&servers).build().unwrap();
-    let words = "the key \"b\" never expires";
+    let words = "key \"b\" has no expiry";
     servers[0].command::<()>(&["SET", "b", "x"]);
     let lock = redlock.lock("b", TTL).await.expect("a majority is free");
     // Who has waited in vain asks what keeps it out.

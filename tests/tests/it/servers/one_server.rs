@@ -32,8 +32,9 @@ fn assert_one_vote(error: &Error, server: &Server) {
     assert_eq!(granted.count(), 1, "{error}");
     let text = error.to_string();
     let port = server.port();
-    let says =
-        |host: &str| text.contains(&format!("rejected: the same server as {host}:{port}, which has voted"));
+    let says = |host: &str| {
+        text.contains(&format!("rejected: the same server as {host}:{port}, which has already voted"))
+    };
     assert!(says("127.0.0.1") || says("localhost"), "{text}");
 }
 

@@ -178,7 +178,7 @@ fn a_node_that_restarts_between_its_grant_and_its_raise_has_a_vote_only_without_
     let error = outcome(true).unwrap_err();
     assert!(matches!(error, Error::NoQuorum(_)), "{error}");
     assert_eq!(answers(&error), "xgx", "{error}");
-    assert!(error.to_string().contains("may have forgotten locks"), "{error}");
+    assert!(error.to_string().contains("may have lost earlier locks"), "{error}");
 }
 
 /// What the raise of a round meets, whose two fast nodes disagree: others have the keys of the `gone` nodes,

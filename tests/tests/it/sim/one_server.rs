@@ -16,7 +16,7 @@ fn one_server_is_no_majority_of_three_and_the_error_has_the_reason() {
         harness.nodes[1].shut_down();
         let error = leading_to(harness, &[0, 0, 1]).lock("a", s(10)).await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");
-        let reason = "way 1: rejected: the same server as way 0, which has voted";
+        let reason = "way 1: rejected: the same server as way 0, which has already voted";
         assert!(error.to_string().contains(reason), "{error}");
         harness.assert_free("a");
         harness.nodes[1].start();

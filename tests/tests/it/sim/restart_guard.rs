@@ -98,7 +98,7 @@ fn a_fencing_token_needs_nodes_out_of_their_guard_too() {
         harness.nodes[1..].iter().for_each(MemoryBackend::restart_empty);
         let error = redlock.lock("x", TTL).fenced().retry_count(0).await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");
-        assert!(error.to_string().contains("may have forgotten locks"), "{error}");
+        assert!(error.to_string().contains("may have lost earlier locks"), "{error}");
         let later = redlock.lock("x", TTL).fenced().retry_forever().await.unwrap();
         assert!(later.fence().unwrap() > before);
     });
@@ -168,9 +168,9 @@ fn a_server_with_a_risk_has_no_vote_where_only_safe_ones_may() {
         let redlock = with(Some(ServerRole::Replica)).safe_servers_only().build().unwrap();
         let error = redlock.lock("x", TTL).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{error}");
-        assert!(error.to_string().contains("it is a replica"), "{error}");
+        assert!(error.to_string().contains("the server is a replica"), "{error}");
         let error = with(None).safe_servers_only().build().unwrap().lock("x", TTL).await.unwrap_err();
-        assert!(error.to_string().contains("does not reveal its role"), "{error}");
+        assert!(error.to_string().contains("its role is unknown"), "{error}");
         harness.sleep(1).await;
         harness.assert_free("x");
         let safe = with(Some(ServerRole::Primary)).safe_servers_only().build().unwrap();

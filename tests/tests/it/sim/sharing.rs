@@ -122,7 +122,10 @@ fn a_shared_lock_has_no_fencing_token_and_cannot_be_one_of_several() {
             other => panic!("{other:?}"),
         };
         let fenced = redlock.lock("index", s(10)).shared().fenced().await;
-        assert_eq!(invalid(fenced).to_string(), "a shared lock cannot be fenced");
+        assert_eq!(
+            invalid(fenced).to_string(),
+            "a shared lock cannot be fenced; request an exclusive lock instead"
+        );
         let permit = redlock.semaphore("exports", 3).lock(s(10)).shared().await;
         assert!(matches!(invalid(permit), InvalidRequest::NotShareable { .. }));
         let plain = harness.redlock_over(Plain).lock("index", s(10)).shared().await;

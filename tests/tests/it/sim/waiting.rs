@@ -76,9 +76,12 @@ fn without_nodes_the_error_names_each_of_them_within_the_bound() {
         assert_eq!(attempts(&error), 4);
         assert!(took <= 4 * (ms(300) + ms(500)), "{took:?}");
         let text = error.to_string();
-        for part in
-            ["\"x\"", "4 attempts", "node 0: indeterminate: connection refused", "node 2: transient: failed"]
-        {
+        for part in [
+            "\"x\"",
+            "4 attempts",
+            "node 0: indeterminate: connection refused",
+            "node 2: transient: simulated failure",
+        ] {
             assert!(text.contains(part), "{part:?} is not in {text:?}");
         }
     });

@@ -134,7 +134,7 @@ fn a_node_within_its_guard_is_reported_once_and_again_when_it_votes() {
     assert_eq!(capture.loud(), ["WARN node has no vote", "INFO node votes again"]);
     let reported = &capture.named("node has no vote")[0];
     assert_eq!(reported.get("node"), "node 1");
-    assert!(reported.get("error").contains("may have forgotten locks"), "{reported:?}");
+    assert!(reported.get("error").contains("may have lost earlier locks"), "{reported:?}");
 }
 
 #[test]
