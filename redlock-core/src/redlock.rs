@@ -442,9 +442,9 @@ impl Redlock {
     ///
     /// # Cancellation
     ///
-    /// If you drop the future, the lock is released in the background on every server that has already stored
-    /// the new lock token. The release happens even if the lock's [`min_hold`](LockParts::min_hold) has not
-    /// passed.
+    /// This method replaces the lock token on each server with a new one. If you drop the future, the lock is
+    /// released in the background on every server that has already made that change. The release happens even
+    /// if the lock's [`min_hold`](LockParts::min_hold) has not passed.
     pub async fn from_parts(&self, parts: &LockParts) -> Result<Lock, Error> {
         let Manager { nodes, waiters, .. } = &*self.manager;
         let resources = Resources::from(&parts.resources[..]);

@@ -28,6 +28,7 @@ impl Redlock {
     /// match redlock.inspect("nightly-report").await? {
     ///     KeyState::Held { holder, remaining, note, .. } => println!("{holder} {remaining:?} {note:?}"),
     ///     KeyState::Free => println!("the lock is free"),
+    ///     other => println!("{other:?}"),
     /// }
     /// # Ok(())
     /// # }
