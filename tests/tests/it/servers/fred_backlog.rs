@@ -76,6 +76,10 @@ async fn full_backlog_ends_when_the_client_reconnects() {
 #[tokio::test]
 async fn full_backlog_of_one_master_leaves_the_other_masters_available() {
     let cluster = Cluster::start(2, &[]);
+    // A master that notices the stopped one replies `CLUSTERDOWN`, so it must not notice during the test.
+    for server in &cluster.servers {
+        server.command::<()>(&["CONFIG", "SET", "cluster-node-timeout", "600000"]);
+    }
     let node = over_a_client(&format!("redis-cluster://{}", cluster.servers[0].address())).await;
     let stopped = cluster.owner("a");
     assert_ne!(cluster.owner("b"), stopped);
