@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     fmt,
     future::{Future, poll_fn},
-    hash::{BuildHasher, BuildHasherDefault, Hasher, RandomState},
+    hash::{BuildHasher, RandomState},
     mem,
     pin::pin,
     sync::{
@@ -35,23 +35,9 @@ pub(crate) struct Waiters {
 
 #[derive(Default)]
 struct Lines {
-    by_hash: HashMap<u64, Line, BuildHasherDefault<Hashed>>,
+    by_hash: HashMap<u64, Line>,
     /// An idle line stays for a call that comes back, until there are more lines than this.
     most: usize,
-}
-
-/// Takes the number of a line as its hash, which it is.
-#[derive(Default)]
-struct Hashed(u64);
-
-impl Hasher for Hashed {
-    fn write(&mut self, bytes: &[u8]) {
-        self.0 = u64::from_ne_bytes(bytes.try_into().unwrap_or_default());
-    }
-
-    fn finish(&self) -> u64 {
-        self.0
-    }
 }
 
 #[derive(Default)]

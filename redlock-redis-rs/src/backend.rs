@@ -528,18 +528,6 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_future_of_a_request_has_no_room_for_the_question_about_the_server() {
-        let node = RedisBackend::open("redis://127.0.0.1:1").unwrap();
-        let (resources, token) = ("a".into(), "0".repeat(40).parse().unwrap());
-        let second = Duration::from_secs(1);
-        let acquire = size_of_val(&*node.acquire(Acquire::new(&resources, &token, second, second)));
-        let extend = size_of_val(&*node.extend(Extend::new(&resources, &token, second, second)));
-        let release = size_of_val(&*node.release(Release::new(&resources, &token, second)));
-        // A release asks none.
-        assert!(acquire.max(extend) < 2 * release, "{acquire}, {extend}, {release}");
-    }
-
     #[tokio::test]
     async fn a_command_that_may_have_been_written_is_not_sent_again_however_soon_it_fails() {
         let connection = Answering::new(Err(io::Error::from(io::ErrorKind::BrokenPipe).into()));

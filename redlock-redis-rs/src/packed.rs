@@ -1,4 +1,7 @@
-//! Commands as redis-rs takes them. Their memory is used again: it would be a third of a lock's allocations.
+//! Converts the core's commands into redis-rs commands, and reuses their buffers.
+//!
+//! Each thread keeps a pool of cleared commands, so that a request usually allocates nothing for its command.
+//! Without the pool, a lock and its unlock take 6% more instructions, as `tests/instructions` counts them.
 
 use std::cell::RefCell;
 

@@ -1,13 +1,22 @@
-//! One request to a server: its commands, its time, and what has to be known of the server for its reply.
+//! Carries out one request of a [`Node`](super::Node), from sending its command to checking the reply.
+//!
+//! Every command takes the same path. [`Call::run`] enforces the timeout and, if necessary, probes the server
+//! for its identity and uptime. Inside it, [`Call::exchange`] sends the command over the node's [`Link`] and
+//! checks that the reply fits the command.
 
-use std::{future::ready, pin::pin, sync::Arc, time::Duration};
+use std::{
+    future::ready,
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
 use super::{
     command::Command,
     denial::{is_hash_denied, not_executed},
-    known_server::{KnownServer, now},
+    known_server::now,
     link::{ClientConnection, Deadline, Link},
-    reply::{Reply, Shape, Value},
+    reply::Reply,
     server_probe::ServerProbe,
 };
 use crate::{
@@ -16,160 +25,120 @@ use crate::{
     runtime::{rarely, within},
 };
 
+/// One request to one server.
 pub(super) struct Call<'a, C: ClientConnection> {
     pub(super) link: Arc<Link<C>>,
     pub(super) deadline: Deadline,
-    /// Whether the caller drops it at the timeout.
-    pub(super) is_cut_off: bool,
-    /// Its keys, if the reply counts together with those of other nodes: then the server has to be known.
-    pub(super) counts_for: Option<&'a Resources>,
+    /// Whether the caller drops the request at its timeout, so that the request needs no timer of its own.
+    pub(super) caller_enforces_timeout: bool,
+    /// The request's keys, if its reply counts towards a quorum. The lock manager then needs to know which
+    /// server replied, so the request may have to probe the server. The probe uses the same keys.
+    pub(super) voting_keys: Option<&'a Resources>,
 }
 
-/// What is kept of a command to read its reply.
-#[derive(Clone, Copy)]
-struct Asked {
-    shape: Shape,
-    /// That of its script, if the server may take one.
-    hash: Option<&'static str>,
-    is_by_hash: bool,
-}
-
-impl Asked {
-    fn pack<C: ClientConnection>(self, command: &mut Command<'_>) -> C::Packed {
-        if self.is_by_hash {
-            command.name_by_hash();
-        }
-        C::pack(command)
+impl<'a, C: ClientConnection> Call<'a, C> {
+    /// Sends a command once, and returns its reply.
+    #[allow(clippy::manual_async_fn, reason = "an `async fn` would store the large command twice")]
+    pub(super) fn send(&self, mut command: Command<'_>) -> impl Future<Output = Result<Reply, BackendError>> {
+        async move { self.run(pin!(self.exchange(&mut command))).await }
     }
-}
 
-impl<C: ClientConnection> Call<'_, C> {
-    /// Sends a command, once, and checks that the reply is one to it. The command is made where it is needed,
-    /// so that the future has no room for it.
-    pub(super) async fn send<'a>(
+    /// Runs a request until its timeout, and probes the server if that is necessary.
+    ///
+    /// The request is passed pinned, because its future is large and would otherwise be copied at each level.
+    pub(super) async fn run<T: Send>(
         &self,
-        command: impl Fn() -> Command<'a> + Send + Sync,
-    ) -> Result<Reply, BackendError> {
-        let Some((number, mut connection, packed, asked)) = self.at_once(command()) else {
-            return rarely(self.send_with_care(command())).await;
+        request: Pin<&mut (impl Future<Output = Result<T, BackendError>> + Send)>,
+    ) -> Result<T, BackendError> {
+        let request = async {
+            if self.caller_enforces_timeout {
+                request.await
+            } else {
+                self.within(self.deadline.left(), request).await
+            }
         };
-        let under_way = self.link.under_way(&self.deadline);
-        let reply = connection.send(packed, self.deadline.timeout).await;
-        let (reply, is_replaced) = under_way.receive((number, reply));
-        let reply = self.read(asked, reply).map_err(|error| self.explain(error))?;
-        if is_replaced {
-            return rarely(self.with_care(ready(Ok(reply)))).await;
+        if let Some(keys) = self.needs_probe() {
+            return rarely(self.with_probe(keys, request)).await;
         }
-        Ok(reply)
+        let reply = request.await.map_err(|error| self.explain(error))?;
+        // The link may have reconnected in the meantime, and the new connection may lead to another server.
+        match self.needs_probe() {
+            Some(keys) => rarely(self.with_probe(keys, ready(Ok(reply)))).await,
+            None => Ok(reply),
+        }
     }
 
-    /// The connection for a command that needs no [care](Self::with_care): the connection is open, its server
-    /// is known, and the caller enforces the timeout.
-    #[inline]
-    fn at_once(&self, mut command: Command<'_>) -> Option<(u64, C, C::Packed, Asked)> {
-        let mut asked = self.asked(&command);
-        let (number, connection) = self.link.open(self.deadline.begun, |server| {
-            asked.is_by_hash = asked.hash.is_some_and(|hash| server.has_script(hash));
-            self.is_cut_off && self.knows_enough(server)
-        })?;
-        Some((number, connection, asked.pack::<C>(&mut command), asked))
-    }
-
-    async fn send_with_care(&self, command: Command<'_>) -> Result<Reply, BackendError> {
-        self.with_care(self.exchange(command)).await
-    }
-
-    /// Sends a command over the open connection, or over the next one.
-    async fn exchange(&self, mut command: Command<'_>) -> Result<Reply, BackendError> {
-        let mut asked = self.asked(&command);
-        let begun = self.link.begin(self.deadline, asked.hash, |has_script| {
-            asked.is_by_hash = has_script;
-            asked.pack::<C>(&mut command)
-        })?;
-        self.read(asked, self.link.under_way(&self.deadline).receive(begun.await).0)
-    }
-
-    fn asked(&self, command: &Command<'_>) -> Asked {
+    /// Sends a command and checks its reply. A script that the server already knows is sent as its hash.
+    async fn exchange(&self, command: &mut Command<'_>) -> Result<Reply, BackendError> {
         let hash = command.hash().filter(|_| self.link.asks_server());
-        Asked { shape: command.shape(), hash, is_by_hash: false }
-    }
-
-    fn read(&self, asked: Asked, reply: Result<Value, BackendError>) -> Result<Reply, BackendError> {
-        match (&reply, asked.hash) {
-            (Err(error), _) if asked.is_by_hash && is_hash_denied(error) => return Err(self.denied(error)),
-            (Ok(_), Some(hash)) if !asked.is_by_hash => self.link.server(|server| server.learn_script(hash)),
+        let reply = self.link.send(command, hash, &self.deadline).await;
+        match (&reply, hash) {
+            (Err(error), _) if command.is_by_hash() && is_hash_denied(error) => {
+                return Err(self.denied(error));
+            }
+            (Ok(_), Some(hash)) if !command.is_by_hash() => {
+                self.link.server(|server| server.learn_script(hash))
+            }
             _ => {}
         }
         let reply = reply?.into_reply();
-        if asked.shape.has(&reply) { Ok(reply) } else { Err(self.unexpected()) }
+        if command.accepts(&reply) { Ok(reply) } else { Err(self.unexpected()) }
     }
 
-    /// Another server may have taken the place of the one that has said what it takes. Whoever sends the request
-    /// again has to know whether its release is behind it already.
-    pub(super) fn denied(&self, error: &BackendError) -> BackendError {
-        self.link.server(|server| server.distrust());
-        not_executed(error).unsent().disconnected()
+    /// Returns the keys for a probe if the request votes and the link's knowledge of its server is incomplete
+    /// or has to be refreshed.
+    fn needs_probe(&self) -> Option<&'a Resources> {
+        self.voting_keys
+            .filter(|_| self.link.asks_server() && !self.link.server(|server| server.is_settled()))
     }
 
-    pub(super) fn unexpected(&self) -> BackendError {
-        self.link.distrust();
-        Reply::unexpected()
-    }
-
-    pub(super) fn explain(&self, error: BackendError) -> BackendError {
-        if self.counts_for.is_some() { self.link.server(|server| server.explain(error)) } else { error }
-    }
-
-    fn knows_enough(&self, server: &KnownServer) -> bool {
-        self.counts_for.is_none() || !self.link.asks_server() || server.is_settled()
-    }
-
-    /// Runs a request until its timeout, and asks the server about itself if that is due.
-    pub(super) async fn with_care<T: Send>(
-        &self,
-        request: impl Future<Output = Result<T, BackendError>> + Send,
-    ) -> Result<T, BackendError> {
-        let is_known = || self.link.server(|server| self.knows_enough(server));
-        let request = pin!(request);
-        let request = async {
-            if self.is_cut_off { request.await } else { self.within(self.deadline.left(), request).await }
-        };
-        match self.counts_for {
-            Some(keys) if !is_known() => self.asking(keys, request).await,
-            keys => {
-                let reply = request.await.map_err(|error| self.explain(error))?;
-                // It may have come over a connection that was made meanwhile.
-                match keys.filter(|_| !is_known()) {
-                    Some(keys) => self.asking(keys, ready(Ok(reply))).await,
-                    None => Ok(reply),
-                }
-            }
-        }
-    }
-
-    async fn asking<T: Send>(
+    /// Runs a request, and sends a probe alongside it if one is due.
+    async fn with_probe<T: Send>(
         &self,
         keys: &Resources,
         request: impl Future<Output = Result<T, BackendError>> + Send,
     ) -> Result<T, BackendError> {
         let link = &self.link;
-        let ask = || async {
+        let probe = || async {
             let server = link.destination();
-            let question =
-                server.question(keys, now, || link.is_connected(), |command| self.exchange(command));
-            self.within(ServerProbe::patience(self.deadline.left()), pin!(question)).await
+            let send = |mut command| async move { self.exchange(&mut command).await };
+            let probe = server.question(keys, now, || link.is_connected(), send);
+            self.within(ServerProbe::patience(self.deadline.left()), pin!(probe)).await
         };
-        link.destination().along_with(|| link.server(Arc::clone), ask, request).await
+        link.destination().along_with(|| link.server(Arc::clone), probe, request).await
     }
 
+    /// Runs a request, and fails with a timeout error if it takes longer than `limit`.
     async fn within<T>(
         &self,
-        left: Duration,
+        limit: Duration,
         request: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, BackendError> {
         let Some(runtime) = C::runtime() else { return request.await };
         let timed_out = || Err(self.link.timed_out(self.deadline.timeout));
-        within(&*runtime, left, request).await.unwrap_or_else(timed_out)
+        within(&*runtime, limit, request).await.unwrap_or_else(timed_out)
+    }
+
+    /// Handles the denial of `SET` or `EVALSHA` by a server whose probe had reported that it allows them.
+    ///
+    /// A proxy may have switched to another server, so the link falls back to sending whole scripts. The error
+    /// is marked as unsent and disconnected, which makes the lock manager resend the request. Only the lock
+    /// manager can do that safely, because it knows whether a release has been sent in the meantime.
+    pub(super) fn denied(&self, error: &BackendError) -> BackendError {
+        self.link.server(|server| server.distrust());
+        not_executed(error).unsent().disconnected()
+    }
+
+    /// Returns the error for a reply that does not fit its command, and stops trusting the connection.
+    pub(super) fn unexpected(&self) -> BackendError {
+        self.link.distrust();
+        Reply::unexpected()
+    }
+
+    /// Improves the error of a voting request with what is known about the server, such as that it is a
+    /// Sentinel.
+    pub(super) fn explain(&self, error: BackendError) -> BackendError {
+        if self.voting_keys.is_some() { self.link.server(|server| server.explain(error)) } else { error }
     }
 }
 
@@ -182,7 +151,7 @@ mod tests {
     use super::*;
     use crate::{
         BackendErrorKind, Extend, LockBackend as _, Release, Runtime, TokioRuntime,
-        redis::{Argument, Node, scripts::SERVER_INFO},
+        redis::{Argument, Node, Value, scripts::SERVER_INFO},
     };
 
     /// A connection to the server of this number. The name of a key says what becomes of its command.

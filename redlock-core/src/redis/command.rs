@@ -3,8 +3,6 @@
 
 use std::{fmt, iter, sync::LazyLock, time::Duration};
 
-use smallvec::SmallVec;
-
 use super::{
     reply::{Reply, Shape},
     scripts::{self, Script},
@@ -332,6 +330,11 @@ impl<'a> Command<'a> {
         self.name = "EVALSHA";
     }
 
+    /// Returns whether the command sends its script's hash instead of the script.
+    pub(super) fn is_by_hash(&self) -> bool {
+        self.name == "EVALSHA"
+    }
+
     /// Returns the name of the Redis command, such as `EVAL`.
     #[must_use]
     pub fn name(&self) -> &'static str {
@@ -349,7 +352,7 @@ impl<'a> Command<'a> {
 
     /// Returns the arguments that follow the command's name, in order.
     pub fn arguments(&self) -> impl Iterator<Item = Argument<'a>> + use<'a> {
-        let mut all = SmallVec::<[_; 8]>::new();
+        let mut all = Vec::with_capacity(self.len());
         self.for_each_argument(|argument| all.push(argument));
         all.into_iter()
     }
@@ -390,10 +393,6 @@ impl<'a> Command<'a> {
     #[must_use]
     pub fn first_key(&self) -> usize {
         if self.script.is_some() { 2 } else { 0 }
-    }
-
-    pub(super) fn shape(&self) -> Shape {
-        self.shape
     }
 
     /// Returns `true` if `reply` is a possible reply to this command.

@@ -77,35 +77,42 @@ impl Dialect {
     where
         F: Future<Output = Result<Reply, BackendError>> + Send,
     {
-        self.acquire_by(&request, |form| send(form.acquire(&request))).await
+        self.send_acquire(&request, send).await
     }
 
-    /// As [`Dialect::acquire`], and `send` makes the command: the future has no room for that.
-    pub(super) async fn acquire_by<F>(
+    /// Sends an acquire request as a script, or as a native command if the user may not run scripts.
+    ///
+    /// If the server denies the command, the request fails, and the next request uses the other form.
+    pub(super) async fn send_acquire<'a, F>(
         &self,
-        request: &Acquire<'_>,
-        send: impl Fn(Form) -> F + Send + Sync,
+        request: &Acquire<'a>,
+        send: impl Fn(Command<'a>) -> F + Send + Sync,
     ) -> Result<AcquireReply, BackendError>
     where
         F: Future<Output = Result<Reply, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
         let is_native = may_be_native && self.removal().is_some();
-        let form = if is_native { Form::Native } else { Form::Script };
-        let error = match send(form).await {
+        let command = if is_native {
+            Command::acquire_natively(request)
+        } else if request.names_holder {
+            Command::acquire(request).naming_holder()
+        } else {
+            Command::acquire(request)
+        };
+        let name = command.name();
+        let denial = match send(command).await {
             Ok(reply) if is_native => {
                 return Ok(reply.acquired_natively(request.token)?.naming(request.names_holder));
             }
             Ok(reply) => return reply.acquired(),
-            Err(error) => error,
+            Err(error) if may_be_native && is_denied(name, &error) => error,
+            Err(error) => return Err(error),
         };
-        if !(may_be_native && is_denied(form.acquire(request).name(), &error)) {
-            return Err(error);
-        }
-        // No lock is acquired that this user could not release.
-        let removal = if is_native { None } else { rarely(find_removal(&send)).await? };
+        // Switch to native commands only if the user may also release a lock without a script.
+        let removal = if is_native { None } else { rarely(find_removal(request.resources, &send)).await? };
         *self.removal() = removal;
-        Err(if removal.is_some() { not_executed(&error) } else { in_every_form(&error) })
+        Err(if removal.is_some() { not_executed(&denial) } else { in_every_form(&denial) })
     }
 
     /// Sends a release request through `send`, and returns whether the server removed the keys.
@@ -129,14 +136,14 @@ impl Dialect {
     where
         F: Future<Output = Result<Reply, BackendError>> + Send,
     {
-        self.release_by(&request, |removal| send(Command::release_by(&request, removal))).await
+        self.send_release(&request, send).await
     }
 
-    /// As [`Dialect::acquire_by`]. Without a removal, the command is the script.
-    pub(super) async fn release_by<F>(
+    /// Sends a release request in the form that worked last. If the server denies it, tries the other forms.
+    pub(super) async fn send_release<'a, F>(
         &self,
-        request: &Release<'_>,
-        send: impl Fn(Option<Removal>) -> F + Send + Sync,
+        request: &Release<'a>,
+        send: impl Fn(Command<'a>) -> F + Send + Sync,
     ) -> Result<ReleaseReply, BackendError>
     where
         F: Future<Output = Result<Reply, BackendError>> + Send,
@@ -145,14 +152,14 @@ impl Dialect {
         let known = self.removal().filter(|_| may_be_native);
         let is_denied =
             |removal: Option<Removal>, error: &_| is_denied(removal.map_or("EVAL", Removal::name), error);
-        let denial = match send(known).await {
+        let denial = match send(Command::release_by(request, known)).await {
             Err(error) if may_be_native && is_denied(known, &error) => error,
             reply => return reply?.released(),
         };
         for removal in
             [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != known)
         {
-            match rarely(send(removal)).await {
+            match rarely(send(Command::release_by(request, removal))).await {
                 Err(error) if is_denied(removal, &error) => {}
                 reply => {
                     let reply = reply?;
@@ -173,33 +180,16 @@ impl Dialect {
     }
 }
 
-/// What is sent for an acquire.
-#[derive(Clone, Copy)]
-pub(super) enum Form {
-    Script,
-    Native,
-    /// Whether the user could release it in this way.
-    Probe(Removal),
-}
-
-impl Form {
-    pub(super) fn acquire<'a>(self, request: &Acquire<'a>) -> Command<'a> {
-        match self {
-            Self::Script if request.names_holder => Command::acquire(request).naming_holder(),
-            Self::Script => Command::acquire(request),
-            Self::Native => Command::acquire_natively(request),
-            Self::Probe(removal) => Command::probe(request.resources, removal),
-        }
-    }
-}
-
 /// Finds the native removal for a user who may not run scripts.
-async fn find_removal<F>(send: impl Fn(Form) -> F + Send + Sync) -> Result<Option<Removal>, BackendError>
+async fn find_removal<'a, F>(
+    keys: &'a Resources,
+    send: impl Fn(Command<'a>) -> F + Send + Sync,
+) -> Result<Option<Removal>, BackendError>
 where
     F: Future<Output = Result<Reply, BackendError>> + Send,
 {
     for removal in [Removal::Delifeq, Removal::Delex] {
-        match send(Form::Probe(removal)).await.and_then(|reply| reply.released()) {
+        match send(Command::probe(keys, removal)).await.and_then(|reply| reply.released()) {
             Ok(_) => return Ok(Some(removal)),
             Err(error) if is_denied(removal.name(), &error) => {}
             Err(error) => return Err(error),

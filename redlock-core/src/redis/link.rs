@@ -9,9 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_channel::oneshot::{self, Sender};
+use futures_channel::oneshot::{self, Receiver, Sender};
 use futures_util::{
-    FutureExt as _, TryFutureExt as _,
+    FutureExt as _,
     future::{Either, select},
 };
 
@@ -161,8 +161,13 @@ struct Waiting<C: ClientConnection> {
 /// The reply to a command, and the number of its connection.
 type Answer = (u64, Result<Value, BackendError>);
 
-/// A command under way. In a box, as all that waits for the reply would have room for it.
-pub(super) type Begun = Result<BoxFuture<Answer>, BackendError>;
+/// How a command reaches the server.
+enum Route<C: ClientConnection> {
+    /// The command can be sent at once, over the connection with this number.
+    Open { number: u64, connection: C, packed: C::Packed },
+    /// The command has been queued until a connection is made, and its reply will arrive on this channel.
+    Queued(Receiver<Answer>),
+}
 
 /// How long a request may take, and since when.
 #[derive(Clone, Copy)]
@@ -244,17 +249,6 @@ impl<C: ClientConnection> Link<C> {
         }
     }
 
-    /// Stands for a command until its reply is [received](UnderWay::receive).
-    pub(super) fn under_way<'a>(&'a self, deadline: &'a Deadline) -> UnderWay<'a, C> {
-        UnderWay { link: self, deadline }
-    }
-
-    /// The connection and its number, if that is open, and `suits` by what is known of its server.
-    pub(super) fn open(&self, now: Instant, suits: impl FnOnce(&KnownServer) -> bool) -> Option<(u64, C)> {
-        let state = self.state();
-        self.usable(&state, now).filter(|_| suits(&state.server)).map(|open| (state.made, open.clone()))
-    }
-
     fn usable<'a>(&self, state: &'a State<C>, now: Instant) -> Option<&'a C> {
         let Line::Open(open) = &state.line else { return None };
         (self.is_given() || !open.is_closed() && !state.reconnect.is_silent(now)).then_some(open)
@@ -274,35 +268,55 @@ impl<C: ClientConnection> Link<C> {
         }
     }
 
-    /// Returns what sends a command when it is polled, or waits for a connection. `pack` is told whether the
-    /// server behind that connection has the script with this `hash`.
-    pub(super) fn begin(
+    /// Sends a command once, over the open connection or over the next one, and returns the server's reply.
+    ///
+    /// If the server is known to have the script with this `hash`, the command is changed to send the hash.
+    pub(super) async fn send(
         self: &Arc<Self>,
-        deadline: Deadline,
+        command: &mut Command<'_>,
         hash: Option<&str>,
-        pack: impl FnOnce(bool) -> C::Packed,
-    ) -> Begun {
+        deadline: &Deadline,
+    ) -> Result<Value, BackendError> {
+        let route = self.route(command, hash, *deadline)?;
+        let unanswered = Unanswered { link: self, deadline };
+        let (number, reply) = match route {
+            Route::Open { number, mut connection, packed } => {
+                (number, connection.send(packed, deadline.timeout).await)
+            }
+            // The sender is dropped if the runtime that makes the connection shuts down.
+            Route::Queued(answer) => answer.await.unwrap_or_else(|_| (NONE, Err(ended()))),
+        };
+        mem::forget(unanswered);
+        self.receive(number, reply)
+    }
+
+    /// Returns the open connection for a command. If there is none, queues the command and starts connecting.
+    fn route(
+        self: &Arc<Self>,
+        command: &mut Command<'_>,
+        hash: Option<&str>,
+        deadline: Deadline,
+    ) -> Result<Route<C>, BackendError> {
         let now = deadline.begun;
         let mut state = self.state();
         if let Some(connection) = self.usable(&state, now) {
-            let (number, mut connection) = (state.made, connection.clone());
-            let has_script = hash.is_some_and(|hash| state.server.has_script(hash));
+            let (number, connection) = (state.made, connection.clone());
+            if hash.is_some_and(|hash| state.server.has_script(hash)) {
+                command.name_by_hash();
+            }
             drop(state);
-            let packed = pack(has_script);
-            return Ok(Box::pin(async move { (number, connection.send(packed, deadline.timeout).await) }));
+            return Ok(Route::Open { number, connection, packed: C::pack(command) });
         }
         let Some(connect) = &self.connect else { return Err(ended()) };
         let (sender, answer) = oneshot::channel();
-        // The runtime on which the connection was made may end.
-        let answer = Box::pin(answer.unwrap_or_else(|_| (NONE, Err(ended()))));
-        let waiting = Waiting { packed: pack(false), deadline, sender };
+        let waiting = Waiting { packed: C::pack(command), deadline, sender };
         if let Line::Connecting(queue) = &mut state.line {
             if queue.len() == queue.capacity() {
                 // Before it grows: callers come and go while the server is away.
                 queue.retain(|waiting| !waiting.sender.is_canceled());
             }
             queue.push(waiting);
-            return Ok(answer);
+            return Ok(Route::Queued(answer));
         }
         let Some(runtime) = C::runtime() else {
             let message =
@@ -316,27 +330,18 @@ impl<C: ClientConnection> Link<C> {
         // In a task of its own, so that it continues when the first to wait gives up.
         let connecting = Connecting { link: self.clone(), is_finished: false };
         runtime.spawn(Box::pin(connecting.run(connect.clone(), runtime.clone(), delay)));
-        Ok(answer)
+        Ok(Route::Queued(answer))
     }
 
     /// Reads a reply, and drops a connection that is broken or leads to the wrong server, unless it has been
     /// replaced already. Commands in flight keep it, and get their replies.
-    fn receive(
-        &self,
-        number: u64,
-        reply: Result<Value, BackendError>,
-    ) -> (Result<Value, BackendError>, bool) {
+    fn receive(&self, number: u64, reply: Result<Value, BackendError>) -> Result<Value, BackendError> {
         let said = if let Ok(Value::Error(line)) = &reply { Some(classify(line)) } else { None };
         let mut state = self.state();
         let is_replaced = number != state.made;
         if number != NONE && number <= state.out_of_step {
-            return (
-                Err(BackendError::new(
-                    BackendErrorKind::Indeterminate,
-                    "reply discarded: it may belong to another request",
-                )),
-                is_replaced,
-            );
+            let message = "reply discarded: it may belong to another request";
+            return Err(BackendError::new(BackendErrorKind::Indeterminate, message));
         }
         if number != NONE && !is_replaced {
             let is_over = match (&reply, &said) {
@@ -364,14 +369,13 @@ impl<C: ClientConnection> Link<C> {
             }
         }
         drop(state);
-        let reply = match said {
+        match said {
             Some(said) if self.leads_to == LeadsTo::Server => {
                 Err(of_single_server(said.into(), OPEN_CLUSTER))
             }
             Some(said) => Err(said.into()),
             None => reply,
-        };
-        (reply, is_replaced)
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State<C>> {
@@ -379,23 +383,16 @@ impl<C: ClientConnection> Link<C> {
     }
 }
 
-/// Waiting for a reply. When it is dropped late, the command was given up without a reply; one whose caller
-/// left earlier says nothing about the connection.
-pub(super) struct UnderWay<'a, C: ClientConnection> {
+/// Notices when a command is cancelled before its reply arrives.
+///
+/// If at least half of the command's timeout has passed by then, the cancellation counts as a sign that the
+/// connection is unresponsive. An earlier cancellation says nothing about the connection.
+struct Unanswered<'a, C: ClientConnection> {
     link: &'a Link<C>,
     deadline: &'a Deadline,
 }
 
-impl<C: ClientConnection> UnderWay<'_, C> {
-    /// Also returns whether another connection has taken the place of the reply's.
-    pub(super) fn receive(self, (number, reply): Answer) -> (Result<Value, BackendError>, bool) {
-        let link = self.link;
-        mem::forget(self);
-        link.receive(number, reply)
-    }
-}
-
-impl<C: ClientConnection> Drop for UnderWay<'_, C> {
+impl<C: ClientConnection> Drop for Unanswered<'_, C> {
     fn drop(&mut self) {
         if self.deadline.left() <= self.deadline.timeout / 2 {
             self.link.state().reconnect.given_up(now());

@@ -1,6 +1,6 @@
 //! A node over a client library: all of [`LockBackend`], as commands.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 
@@ -110,10 +110,10 @@ impl<C: ClientConnection> Node<C> {
     fn call<'a>(
         &self,
         timeout: Duration,
-        is_cut_off: bool,
-        counts_for: Option<&'a Resources>,
+        caller_enforces_timeout: bool,
+        voting_keys: Option<&'a Resources>,
     ) -> Call<'a, C> {
-        Call { link: self.link(), deadline: Deadline::after(timeout), is_cut_off, counts_for }
+        Call { link: self.link(), deadline: Deadline::after(timeout), caller_enforces_timeout, voting_keys }
     }
 }
 
@@ -136,12 +136,10 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
         let is_plain = !request.shared && request.resources.iter().len() == 1;
         if !(is_plain && call.link.server(|server| server.says(|it| it.has_set))) {
-            let request = &request;
-            let acquired =
-                call.link.dialect.acquire_by(request, |form| call.send(move || form.acquire(request))).await;
+            let acquired = call.link.dialect.send_acquire(&request, |command| call.send(command)).await;
             return acquired.map_err(|error| call.explain(error));
         }
-        let reply = match call.send(|| Command::acquire_natively(&request)).await {
+        let reply = match call.send(Command::acquire_natively(&request)).await {
             Err(error) if is_denied("SET", &error) => return Err(call.denied(&error)),
             reply => reply?,
         };
@@ -154,21 +152,17 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
-        call.send(|| Command::extend(&request)).await?.vote()
+        call.send(Command::extend(&request)).await?.vote()
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, None);
-        let request = &request;
-        call.link
-            .dialect
-            .release_by(request, |removal| call.send(move || Command::release_by(request, removal)))
-            .await
+        call.link.dialect.send_release(&request, |command| call.send(command)).await
     }
 
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
-        call.send(|| Command::replace(&request)).await?.vote()
+        call.send(Command::replace(&request)).await?.vote()
     }
 
     fn can_shorten(&self) -> bool {
@@ -177,7 +171,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, None);
-        call.send(|| Command::shorten(&request)).await?.vote()
+        call.send(Command::shorten(&request)).await?.vote()
     }
 
     fn can_fence(&self) -> bool {
@@ -186,15 +180,14 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
-        let command = || Command::acquire_fenced(&request);
-        let reply =
-            call.send(|| if request.names_holder { command().naming_holder() } else { command() }).await?;
+        let command = Command::acquire_fenced(&request);
+        let reply = call.send(if request.names_holder { command.naming_holder() } else { command }).await?;
         reply.held_by().map_or_else(|| reply.fenced(), |holder| Ok(FencedReply::HeldBy(holder)))
     }
 
     async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
-        call.send(|| Command::raise(&request)).await?.fenced()
+        call.send(Command::raise(&request)).await?.fenced()
     }
 
     fn can_share(&self) -> bool {
@@ -203,7 +196,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     async fn hold_back(&self, request: HoldBack<'_>) -> Result<(), BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, None);
-        call.send(|| Command::hold_back(&request)).await.map(drop)
+        call.send(Command::hold_back(&request)).await.map(drop)
     }
 
     fn can_annotate(&self) -> bool {
@@ -218,18 +211,17 @@ impl<C: ClientConnection> LockBackend for Node<C> {
                 "the Redis user may not write notes; grant it access to the note keys",
             ));
         }
-        call.send(|| Command::annotate(&request)).await.map(drop)
+        call.send(Command::annotate(&request)).await.map(drop)
     }
 
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
         let call = self.call(request.timeout, false, Some(request.resources));
         let notes = request.notes && !call.link.server(|server| server.says(|it| it.denies_notes));
         let request = Inspect { notes, ..request };
-        call.with_care(async {
-            let begun = call.link.begin(call.deadline, None, |_| C::pack(&Command::inspect(&request)));
-            let reply = call.link.under_way(&call.deadline).receive(begun?.await).0?;
+        call.run(pin!(async {
+            let reply = call.link.send(&mut Command::inspect(&request), None, &call.deadline).await?;
             reply.key_states(&request).ok_or_else(|| call.unexpected())
-        })
+        }))
         .await
     }
 

@@ -2,6 +2,9 @@
 //!
 //! Over a connection that a node makes itself, each is sent whole once, by `EVAL`, and then by its hash.
 //!
+//! The scripts whose names end in `_ONE` are variants for a lock on a single resource. They exist because they
+//! save the server CPU time. Each states its gain for a lock and its unlock, as `tests/script-cost` measures it.
+//!
 //! A script that votes for a lock must run a write command, even if it has nothing to change. A read-only
 //! replica then replies with an error. Otherwise the replica would vote with the keys that it has copied from
 //! its primary, and the primary would in effect have several votes. To acquire, the scripts use a `SET` whose
@@ -39,14 +42,15 @@ end
 return 1",
 };
 
-/// As [`ACQUIRE`], for one resource.
+/// The variant of [`ACQUIRE`] for a single resource. The general script costs 12% more CPU time.
 pub(super) const ACQUIRE_ONE: Script = Script {
-    hash: "6577d4956496a9a29996299cb97066a21b591612",
+    hash: "fc5e1c2286a36a1c4707c509c47c883902d67e46",
     text: "\
-if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then return 1 end
-local value = redis.call('GET', KEYS[1])
-if value == ARGV[1] then return 1 end
-return ARGV[3] and ARGV[3] .. string.sub(value, 1, 8) or 0",
+local key, token, ttl, prefix = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
+if redis.call('SET', key, token, 'NX', 'PX', ttl) then return 1 end
+local holder = redis.call('GET', key)
+if holder == token then return 1 end
+return prefix and prefix .. string.sub(holder, 1, 8) or 0",
 };
 
 /// KEYS: the resources. ARGV: token, TTL in ms.
@@ -64,12 +68,13 @@ end
 return 1",
 };
 
-/// As [`EXTEND`], for one resource.
+/// The variant of [`EXTEND`] for a single resource. The general script costs 4% more CPU time.
 pub(super) const EXTEND_ONE: Script = Script {
-    hash: "0bb3d8aecddee196dde6eb574e13ad9308a4c6e9",
+    hash: "ada9175b720b8fc6a4cb8bd835ea7f7f30b1435c",
     text: "\
-if redis.call('GET', KEYS[1]) ~= ARGV[1] then return 0 end
-return redis.call('PEXPIRE', KEYS[1], math.max(redis.call('PTTL', KEYS[1]), ARGV[2]))",
+local key, token, ttl = KEYS[1], ARGV[1], ARGV[2]
+if redis.call('GET', key) ~= token then return 0 end
+return redis.call('PEXPIRE', key, math.max(redis.call('PTTL', key), ttl))",
 };
 
 /// Makes each key that holds the token expire within the TTL. KEYS: the resources. ARGV: token, TTL in ms.
@@ -101,11 +106,13 @@ end
 return reply",
 };
 
-/// As [`RELEASE`], for one resource.
+/// The variant of [`RELEASE`] for a single resource. The general script costs 4% more CPU time.
 pub(super) const RELEASE_ONE: Script = Script {
-    hash: "5c714dd8ed5b943a1f472132e06290c53ab22693",
+    hash: "b6a796aa8d73bb4ce6e26afe648196d086a8d1f1",
     text: "\
-if redis.call('GET',KEYS[1])==ARGV[1] then return redis.call('DEL',KEYS[1]) end \
+if redis.call('GET', KEYS[1]) == ARGV[1] then
+  return redis.call('DEL', KEYS[1])
+end
 return 0",
 };
 
@@ -162,23 +169,33 @@ for i = 1, n do redis.call('SET', KEYS[i], ARGV[1], 'NX', 'PX', ARGV[2]) end
 return counter",
 };
 
-/// As [`ACQUIRE_FENCED`], for one resource.
+/// The variant of [`ACQUIRE_FENCED`] for a single resource. The general script costs 7% more CPU time.
 pub(super) const ACQUIRE_FENCED_ONE: Script = Script {
-    hash: "f0ce95fca82820b09402ccbf6f28d67ba92ccbe8",
+    hash: "3760262d1f598cb4a019c27913a793e70dfe9717",
     text: "\
-local k,c=KEYS[1],KEYS[2] local v,s=redis.call('GET',k),redis.call('GET',c) local f=0 \
-if v then redis.call('SET',k,ARGV[1],'NX','PX',ARGV[2]) end \
-if v and v~=ARGV[1] then return ARGV[5] and ARGV[5]..string.sub(v,1,8) or 0 end \
-if s then f=tonumber(s) \
-if not string.match(s,'^[1-9]%d*$') or #s>16 or f>9007199254740991 then \
-return redis.error_reply('FENCE no counter is stored at '..c) end \
-if v then return f end end \
-local t=redis.call('TIME') f=math.max(f+1,math.min(tonumber(ARGV[3]),t[1]*1000000+t[2]+1000000)) \
-if f>9007199254740991 then return redis.error_reply('FENCE no number is left') end \
-s=string.format('%.0f',f) \
-if ARGV[4] and ARGV[4]~='0' then redis.call('SET',c,s,'PX',ARGV[4]) else redis.call('SET',c,s) end \
-redis.call('SET',k,ARGV[1],'NX','PX',ARGV[2]) \
-return f",
+local key, counter_key = KEYS[1], KEYS[2]
+local token, ttl, proposal, counter_ttl, prefix = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
+local holder, stored = redis.call('GET', key), redis.call('GET', counter_key)
+if holder then
+  redis.call('SET', key, token, 'NX', 'PX', ttl) -- Fails on a replica.
+  if holder ~= token then return prefix and prefix .. string.sub(holder, 1, 8) or 0 end
+end
+local counter = 0
+if stored then
+  counter = tonumber(stored)
+  if not string.match(stored, '^[1-9]%d*$') or #stored > 16 or counter > 9007199254740991 then
+    return redis.error_reply('FENCE no counter is stored at ' .. counter_key)
+  end
+  if holder then return counter end
+end
+local now = redis.call('TIME')
+counter = math.max(counter + 1, math.min(tonumber(proposal), now[1] * 1000000 + now[2] + 1000000))
+if counter > 9007199254740991 then return redis.error_reply('FENCE no number is left') end
+local digits = string.format('%.0f', counter)
+if counter_ttl and counter_ttl ~= '0' then redis.call('SET', counter_key, digits, 'PX', counter_ttl)
+else redis.call('SET', counter_key, digits) end
+redis.call('SET', key, token, 'NX', 'PX', ttl)
+return counter",
 };
 
 /// KEYS: the resources, then their counters. ARGV: token, fencing token, TTL in ms (0: the keys keep
@@ -220,22 +237,30 @@ end
 return highest",
 };
 
-/// As [`RAISE`], for one resource.
+/// The variant of [`RAISE`] for a single resource. The general script costs 4% more CPU time.
 pub(super) const RAISE_ONE: Script = Script {
-    hash: "77ba70a27b0d879ae94f5881c93d87e700eb6091",
+    hash: "8a639d512335baf821124f979f846ec8235d2b33",
     text: "\
-local k,c,f,t=KEYS[1],KEYS[2],tonumber(ARGV[2]),tonumber(ARGV[3]) \
-if redis.call('GET',k)~=ARGV[1] then return 0 end \
-local s=redis.call('GET',c) local n=tonumber(s or '0') \
-if s and (not string.match(s,'^[1-9]%d*$') or #s>16 or n>9007199254740991) then \
-return redis.error_reply('FENCE no counter is stored at '..c) end \
-if f>9007199254740991 then return redis.error_reply('FENCE the fencing token is too high') end \
-if n>=f and (ARGV[4] or redis.call('PTTL',c)==-1) then \
-f=n if ARGV[4] then redis.call('PEXPIRE',c,ARGV[4]) end \
-else f=math.max(f,n) s=string.format('%.0f',f) \
-if ARGV[4] then redis.call('SET',c,s,'PX',ARGV[4]) else redis.call('SET',c,s) end end \
-t=math.max(redis.call('PTTL',k),t) if t>0 then redis.call('PEXPIRE',k,t) end \
-return f",
+local key, counter_key = KEYS[1], KEYS[2]
+local token, fence, ttl, counter_ttl = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
+if redis.call('GET', key) ~= token then return 0 end
+local stored = redis.call('GET', counter_key)
+local counter = tonumber(stored or '0')
+if stored and (not string.match(stored, '^[1-9]%d*$') or #stored > 16 or counter > 9007199254740991) then
+  return redis.error_reply('FENCE no counter is stored at ' .. counter_key)
+end
+if fence > 9007199254740991 then return redis.error_reply('FENCE the fencing token is too high') end
+if counter >= fence and (counter_ttl or redis.call('PTTL', counter_key) == -1) then
+  if counter_ttl then redis.call('PEXPIRE', counter_key, counter_ttl) end
+else
+  counter = math.max(fence, counter)
+  local digits = string.format('%.0f', counter)
+  if counter_ttl then redis.call('SET', counter_key, digits, 'PX', counter_ttl)
+  else redis.call('SET', counter_key, digits) end
+end
+ttl = math.max(redis.call('PTTL', key), ttl)
+if ttl > 0 then redis.call('PEXPIRE', key, ttl) end
+return counter",
 };
 
 /// KEYS: the resources, their readers, and where it stands that new ones have to wait. ARGV: token, TTL in
@@ -249,45 +274,47 @@ return f",
 /// with its own end. An end is in ms since the first of them came, and that of the resource is when it
 /// expires: so the time is its end without its TTL.
 ///
-/// The first line of this script and of [`READ_NO_MORE`] does the same as the rest, for a reader that is
+/// The first statement of this script and of [`READ_NO_MORE`] does the same as the rest, for a reader that is
 /// alone: most are.
 pub(super) const READ: Script = Script {
-    hash: "b74437a5a424923decf9f22fa7ee71ca9326b2ef",
+    hash: "f1b005a3d59919cfb0aba09dc90fd0419a2affb3",
     text: "\
-if #KEYS==3 and not redis.call('GET',KEYS[1]) and redis.call('PTTL',KEYS[3])<=0 then \
-redis.call('SET',KEYS[1],'(shared)'..ARGV[2]..','..ARGV[1],'PX',ARGV[2]) return 1 end
+if #KEYS == 3 and not redis.call('GET', KEYS[1]) and redis.call('PTTL', KEYS[3]) <= 0 then
+  redis.call('SET', KEYS[1], '(shared)' .. ARGV[2] .. ',' .. ARGV[1], 'PX', ARGV[2])
+  return 1
+end
 redis.call('SET', KEYS[1], ARGV[1], redis.call('GET', KEYS[1]) and 'NX' or 'XX', 'PX', ARGV[2]) -- Fails on a replica.
-local n,token,ttl,new=#KEYS/3,ARGV[1],tonumber(ARGV[2]),{}
-local again=ARGV[3]=='again'
-local who=not again and ARGV[3]
-for i=1,n do
-  local v,now,last,alone,ends=redis.call('GET',KEYS[i]),0,0
-  if v then
-    last,alone=string.match(v,'^%(shared%)(%d+),?(%x*)$')
-    if not last then return who and who..string.sub(v,1,8) or 0 end
-    last=tonumber(last)
-    now=last-redis.call('PTTL',KEYS[i])
-    if alone=='' then ends=redis.call('ZSCORE',KEYS[n+i],token) elseif alone==token then ends=last end
+local n, token, ttl, to_join = #KEYS / 3, ARGV[1], tonumber(ARGV[2]), {}
+local again = ARGV[3] == 'again'
+local prefix = not again and ARGV[3]
+for i = 1, n do
+  local value, now, last, alone, ends = redis.call('GET', KEYS[i]), 0, 0
+  if value then
+    last, alone = string.match(value, '^%(shared%)(%d+),?(%x*)$')
+    if not last then return prefix and prefix .. string.sub(value, 1, 8) or 0 end
+    last = tonumber(last)
+    now = last - redis.call('PTTL', KEYS[i])
+    if alone == '' then ends = redis.call('ZSCORE', KEYS[n + i], token) elseif alone == token then ends = last end
   end
-  if not ends or now>=tonumber(ends) then
-    if not again and redis.call('PTTL',KEYS[2*n+i])>0 then return who and who..'(shared)' or 0 end
-    new[i]={now,last,alone}
+  if not ends or now >= tonumber(ends) then
+    if not again and redis.call('PTTL', KEYS[2 * n + i]) > 0 then return prefix and prefix .. '(shared)' or 0 end
+    to_join[i] = {now, last, alone}
   end
 end
-for i,at in pairs(new) do
-  local k,r,now,last,alone=KEYS[i],KEYS[n+i],at[1],at[2],at[3]
-  local ends=now+ttl
-  if not alone then redis.call('SET',k,'(shared)'..ends..','..token,'PX',ttl)
+for i, found in pairs(to_join) do
+  local key, readers, now, last, alone = KEYS[i], KEYS[n + i], found[1], found[2], found[3]
+  local ends = now + ttl
+  if not alone then redis.call('SET', key, '(shared)' .. ends .. ',' .. token, 'PX', ttl)
   else
-    if alone=='' then redis.call('ZREMRANGEBYSCORE',r,0,now)
+    if alone == '' then redis.call('ZREMRANGEBYSCORE', readers, 0, now)
     else
-      redis.call('ZREMRANGEBYRANK',r,0,-1)
-      redis.call('ZADD',r,last,alone)
+      redis.call('ZREMRANGEBYRANK', readers, 0, -1)
+      redis.call('ZADD', readers, last, alone)
     end
-    redis.call('ZADD',r,ends,token)
-    last=math.max(last,ends)
-    redis.call('SET',k,'(shared)'..last,'PX',last-now)
-    redis.call('PEXPIRE',r,last-now)
+    redis.call('ZADD', readers, ends, token)
+    last = math.max(last, ends)
+    redis.call('SET', key, '(shared)' .. last, 'PX', last - now)
+    redis.call('PEXPIRE', readers, last - now)
   end
 end
 return 1",
@@ -297,32 +324,32 @@ return 1",
 /// it. See [`READ`]. The first write is one that a server allows whose memory is full, and it allows the
 /// others then.
 pub(super) const READ_ON: Script = Script {
-    hash: "8cc1a9c2c65b4c6cd9a2c0ad26e703a0738e3885",
+    hash: "01d9478e6a47e4fb760d4bc402c8f0fe7115ed84",
     text: "\
-local n,token,old,new=#KEYS/2,ARGV[1],ARGV[3],{}
-for i=1,n do
-  local r=KEYS[n+i]
-  local last,alone=string.match(redis.call('GET',KEYS[i]) or '','^%(shared%)(%d+),?(%x*)$')
+local n, token, old_token, to_extend = #KEYS / 2, ARGV[1], ARGV[3], {}
+for i = 1, n do
+  local readers = KEYS[n + i]
+  local last, alone = string.match(redis.call('GET', KEYS[i]) or '', '^%(shared%)(%d+),?(%x*)$')
   if not last then return 0 end
-  last=tonumber(last)
-  local now,ends=last-redis.call('PTTL',KEYS[i]),0
-  if alone=='' then
-    ends=tonumber(redis.call('ZSCORE',r,token) or 0)
-    if old then ends=math.max(ends,tonumber(redis.call('ZSCORE',r,old) or 0)) end
-  elseif alone==token or alone==old then ends=last end
-  if now>=ends then return 0 end
-  new[i]={now,last,alone,math.max(ends,now+ARGV[2])}
+  last = tonumber(last)
+  local now, ends = last - redis.call('PTTL', KEYS[i]), 0
+  if alone == '' then
+    ends = tonumber(redis.call('ZSCORE', readers, token) or 0)
+    if old_token then ends = math.max(ends, tonumber(redis.call('ZSCORE', readers, old_token) or 0)) end
+  elseif alone == token or alone == old_token then ends = last end
+  if now >= ends then return 0 end
+  to_extend[i] = {now, last, alone, math.max(ends, now + ARGV[2])}
 end
-for i,at in ipairs(new) do
-  local k,r,now,last,alone,ends=KEYS[i],KEYS[n+i],at[1],at[2],at[3],at[4]
-  redis.call('PEXPIRE',k,last-now)
-  if alone~='' then redis.call('SET',k,'(shared)'..ends..','..token,'PX',ends-now)
+for i, found in ipairs(to_extend) do
+  local key, readers, now, last, alone, ends = KEYS[i], KEYS[n + i], found[1], found[2], found[3], found[4]
+  redis.call('PEXPIRE', key, last - now)
+  if alone ~= '' then redis.call('SET', key, '(shared)' .. ends .. ',' .. token, 'PX', ends - now)
   else
-    if old then redis.call('ZREM',r,old) end
-    redis.call('ZADD',r,ends,token)
-    if ends>last then
-      redis.call('SET',k,'(shared)'..ends,'PX',ends-now)
-      redis.call('PEXPIRE',r,ends-now)
+    if old_token then redis.call('ZREM', readers, old_token) end
+    redis.call('ZADD', readers, ends, token)
+    if ends > last then
+      redis.call('SET', key, '(shared)' .. ends, 'PX', ends - now)
+      redis.call('PEXPIRE', readers, ends - now)
     end
   end
 end
@@ -358,28 +385,29 @@ return reply",
 
 /// KEYS: the resources, and their readers. ARGV: token. See [`READ`]. What others hold is left as it is.
 pub(super) const READ_NO_MORE: Script = Script {
-    hash: "239f4bb832517ff12514930a8ab0250664465380",
+    hash: "5e235ca9abb3e25ecb337e8bc262aa594520cf23",
     text: "\
-if #KEYS==2 and string.match(tostring(redis.pcall('GET',KEYS[1])),'^%(shared%)%d+,(.*)')==ARGV[1] then \
-return redis.call('DEL',KEYS[1]) end
-local n,token,reply=#KEYS/2,ARGV[1],1
-for i=1,n do
-  local k,r=KEYS[i],KEYS[n+i]
-  local v=redis.pcall('GET',k)
-  local last,alone=string.match(type(v)=='string' and v or '','^%(shared%)(%d+),?(%x*)$')
-  local ends=alone=='' and redis.call('ZSCORE',r,token)
-  if alone==token then redis.call('DEL',k)
-  elseif not ends then reply=0
+if #KEYS == 2 and string.match(tostring(redis.pcall('GET', KEYS[1])), '^%(shared%)%d+,(.*)') == ARGV[1] then
+  return redis.call('DEL', KEYS[1])
+end
+local n, token, reply = #KEYS / 2, ARGV[1], 1
+for i = 1, n do
+  local key, readers = KEYS[i], KEYS[n + i]
+  local value = redis.pcall('GET', key)
+  local last, alone = string.match(type(value) == 'string' and value or '', '^%(shared%)(%d+),?(%x*)$')
+  local ends = alone == '' and redis.call('ZSCORE', readers, token)
+  if alone == token then redis.call('DEL', key)
+  elseif not ends then reply = 0
   else
-    local now=last-redis.call('PTTL',k)
-    if now>=tonumber(ends) then reply=0 end
-    redis.call('ZREM',r,token)
-    if tonumber(ends)==tonumber(last) then
-      local left=tonumber(redis.call('ZREVRANGE',r,0,0,'WITHSCORES')[2] or 0)
-      if now>=left then redis.call('DEL',k,r)
+    local now = last - redis.call('PTTL', key)
+    if now >= tonumber(ends) then reply = 0 end
+    redis.call('ZREM', readers, token)
+    if tonumber(ends) == tonumber(last) then
+      local new_last = tonumber(redis.call('ZREVRANGE', readers, 0, 0, 'WITHSCORES')[2] or 0)
+      if now >= new_last then redis.call('DEL', key, readers)
       else
-        redis.call('SET',k,'(shared)'..left,'PX',left-now)
-        redis.call('PEXPIRE',r,left-now)
+        redis.call('SET', key, '(shared)' .. new_last, 'PX', new_last - now)
+        redis.call('PEXPIRE', readers, new_last - now)
       end
     end
   end

@@ -40,24 +40,25 @@ impl Broken {
     /// A script of ours with this error.
     fn breaks(self, script: &str) -> String {
         let replacements: &[[&str; 2]] = match self {
-            Self::GrantDoesNotCount => {
-                &[["math.max(f+1,", "math.max(f,1,"], ["math.max(highest + 1,", "math.max(highest, 1,"]]
-            }
+            Self::GrantDoesNotCount => &[
+                ["math.max(counter + 1,", "math.max(counter, 1,"],
+                ["math.max(highest + 1,", "math.max(highest, 1,"],
+            ],
             Self::RaiseLowers => &[
-                ["if n>=f and (", "if false and ("],
-                ["f=math.max(f,n) ", ""],
+                ["if counter >= fence and", "if false and"],
+                ["math.max(fence, counter)", "fence"],
                 ["counters[i] = tonumber(value)", "counters[i] = fence"],
                 ["if counters[i] >= fence and", "if false and"],
             ],
             Self::RaiseWithoutTheKey => &[
-                ["if redis.call('GET',k)~=ARGV[1] then return 0 end ", ""],
+                ["if redis.call('GET', key) ~= token then return 0 end", ""],
                 ["if redis.call('GET', KEYS[i]) ~= ARGV[1] then return 0 end", ""],
             ],
             // The third argument of an acquire is the TTL of the keys.
             Self::CounterDiesWithItsKey => &[
                 ["digits, 'PX', lives", "digits, 'PX', ARGV[2]"],
                 ["digits, 'PX', ARGV[4]", "digits, 'PX', ARGV[2]"],
-                ["redis.call('SET',c,s,'PX',ARGV[4])", "redis.call('SET',c,s,'PX',ARGV[2])"],
+                ["digits, 'PX', counter_ttl", "digits, 'PX', ARGV[2]"],
             ],
             Self::NoRaise => &[],
         };
