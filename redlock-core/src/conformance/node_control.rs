@@ -47,11 +47,10 @@ pub trait NodeControl: fmt::Debug + Send + Sync {
     /// The count may restart at zero after [`NodeControl::start`]. The default returns `None`, which means
     /// that the server cannot count requests.
     ///
-    /// Do not use Redis's total command count, because it includes the commands that scripts run. With
-    /// [`Dialect::scripts`](crate::redis::Dialect::scripts), each request is one `EVAL`, so you can return
-    /// the number of calls that `INFO commandstats` lists under `cmdstat_eval`. That number is too high if
-    /// the backend uses a [`ServerProbe`](crate::redis::ServerProbe), which asks the server about its
-    /// identity and settings with an `EVAL` of its own.
+    /// Do not use Redis's total command count, because it includes the commands that scripts run. If the
+    /// backend sends each request as one `EVAL`, you can return the number of calls that `INFO commandstats`
+    /// lists under `cmdstat_eval`. That number is too high if the backend also sends an `EVAL` to ask the server
+    /// about its identity and settings.
     async fn commands(&self) -> Option<u64> {
         None
     }

@@ -14,10 +14,9 @@ use std::{
 use super::{
     command::Command,
     denial::{is_hash_denied, not_executed},
-    known_server::now,
+    known_server::{now, probe_timeout},
     link::{ClientConnection, Deadline, Link},
     reply::Reply,
-    server_probe::ServerProbe,
 };
 use crate::{
     backend::BackendError,
@@ -103,7 +102,7 @@ impl<'a, C: ClientConnection> Call<'a, C> {
             let server = link.destination();
             let send = |mut command| async move { self.exchange(&mut command).await };
             let probe = server.question(keys, now, || link.is_connected(), send);
-            self.within(ServerProbe::patience(self.deadline.left()), pin!(probe)).await
+            self.within(probe_timeout(self.deadline.left()), pin!(probe)).await
         };
         link.destination().along_with(|| link.server(Arc::clone), probe, request).await
     }

@@ -237,8 +237,7 @@ impl<'a> Command<'a> {
     /// this command. The server reports its details only if the user may call `INFO`. Otherwise the reply
     /// starts with `refused:`, followed by the reason.
     ///
-    /// [`ServerProbe::question`](super::ServerProbe::question) sends this command and parses the reply for
-    /// you.
+    /// [`Node`](super::Node) sends this command and parses the reply for you.
     #[must_use]
     pub fn server_info(keys: &'a Resources) -> Self {
         // No key of the script, as the user may have no permission for it.

@@ -15,7 +15,7 @@ use crate::{
 
 /// Chooses between Lua scripts and native commands for acquiring and releasing locks on one server.
 ///
-/// A backend keeps one `Dialect` for each node. It uses scripts by default. If the Redis user may not run
+/// Each [`Node`](super::Node) has a `Dialect`, so you do not need to create one. It uses scripts by default. If the Redis user may not run
 /// scripts, it falls back to native commands. The fallback supports only exclusive locks on a single
 /// resource, and the server must support both of these:
 ///
@@ -51,35 +51,6 @@ impl Dialect {
         Self { only_scripts: true, ..Self::default() }
     }
 
-    /// Sends an acquire request through `send`, and returns whether the server granted the lock.
-    ///
-    /// `send` must send the given command at most once, when the returned future is first polled. That future
-    /// must resolve to the server's reply. If [`Command::accepts`] returns `false` for the reply, the future
-    /// can resolve to an error instead. The closure after `request` is never called, so you can pass `|| 0`.
-    ///
-    /// # Errors
-    ///
-    /// * Errors from `send` are returned unchanged, unless the server denied the command and the lock is an
-    ///   exclusive lock on a single resource. The next two items cover that case. A dialect from
-    ///   [`Dialect::scripts`] makes no such exception.
-    /// * The error is [`Transient`](crate::BackendErrorKind::Transient) if the server denied the script, but
-    ///   the next request can use native commands.
-    /// * The error is [`Rejected`](crate::BackendErrorKind::Rejected) if the Redis user may use neither
-    ///   scripts nor native commands. It includes the server's error message.
-    /// * The error is [`Indeterminate`](crate::BackendErrorKind::Indeterminate) if the reply does not match
-    ///   the command.
-    pub async fn acquire<'a, F>(
-        &self,
-        request: Acquire<'a>,
-        _: impl Fn() -> u64 + Send + Sync,
-        send: impl Fn(Command<'a>) -> F + Send + Sync,
-    ) -> Result<AcquireReply, BackendError>
-    where
-        F: Future<Output = Result<Reply, BackendError>> + Send,
-    {
-        self.send_acquire(&request, send).await
-    }
-
     /// Sends an acquire request as a script, or as a native command if the user may not run scripts.
     ///
     /// If the server denies the command, the request fails, and the next request uses the other form.
@@ -113,30 +84,6 @@ impl Dialect {
         let removal = if is_native { None } else { rarely(find_removal(request.resources, &send)).await? };
         *self.removal() = removal;
         Err(if removal.is_some() { not_executed(&denial) } else { in_every_form(&denial) })
-    }
-
-    /// Sends a release request through `send`, and returns whether the server removed the keys.
-    ///
-    /// If the server denies the command, this method tries the other commands that can release the lock. The
-    /// two closures have the same requirements as in [`Dialect::acquire`].
-    ///
-    /// # Errors
-    ///
-    /// * Errors from `send` are returned unchanged, unless the server denied the command and another release
-    ///   command can be tried.
-    /// * The error is [`Rejected`](crate::BackendErrorKind::Rejected) if the server denies every command.
-    /// * The error is [`Indeterminate`](crate::BackendErrorKind::Indeterminate) if the reply does not match
-    ///   the command.
-    pub async fn release<'a, F>(
-        &self,
-        request: Release<'a>,
-        _: impl Fn() -> u64 + Send + Sync,
-        send: impl Fn(Command<'a>) -> F + Send + Sync,
-    ) -> Result<ReleaseReply, BackendError>
-    where
-        F: Future<Output = Result<Reply, BackendError>> + Send,
-    {
-        self.send_release(&request, send).await
     }
 
     /// Sends a release request in the form that worked last. If the server denies it, tries the other forms.
@@ -266,14 +213,14 @@ mod tests {
         async fn acquire(&self, digit: char) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
             let (resources, token) = ("a".into(), token(digit));
             let request = Acquire::new(&resources, &token, SECOND, SECOND);
-            let acquired = self.dialect.acquire(request, || 0, async |command| self.send(command)).await;
+            let acquired = self.dialect.send_acquire(&request, async |command| self.send(command)).await;
             self.with_log(acquired.map(|reply| reply == AcquireReply::Granted))
         }
 
         async fn release(&self, digit: char) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
             let (resources, token) = ("a".into(), token(digit));
             let request = Release::new(&resources, &token, SECOND);
-            let released = self.dialect.release(request, || 0, async |command| self.send(command)).await;
+            let released = self.dialect.send_release(&request, async |command| self.send(command)).await;
             self.with_log(released.map(|reply| reply == ReleaseReply::Removed))
         }
 

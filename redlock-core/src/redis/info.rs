@@ -12,9 +12,6 @@ use crate::backend::{
 };
 
 /// The details that a server reported about itself, such as its identity, role and uptime.
-///
-/// [`ServerProbe::question`](super::ServerProbe::question) returns this type, and
-/// [`ServerProbe::along_with`](super::ServerProbe::along_with) records it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerAnswer {
     pub(super) info: Arc<ServerInfo>,

@@ -171,7 +171,12 @@ impl KnownServer {
         }
     }
 
-    /// See [`ServerProbe::question`](super::ServerProbe::question).
+    /// Sends a probe through `send`, and returns what the server reports about itself.
+    ///
+    /// The probe is a script that calls `INFO`. It carries the `keys` of the lock request, because proxies route
+    /// commands by key. If the server forbids `INFO` in scripts, or the user may not run scripts, a plain `INFO`
+    /// follows. The result is `None` if the reply is not a string. A refused connection or login is reported as a
+    /// transient error, because the probe never reached the server.
     pub(super) async fn question<'a, A>(
         &self,
         keys: &'a Resources,
@@ -209,8 +214,11 @@ impl KnownServer {
         })
     }
 
-    /// See [`ServerProbe::along_with`](super::ServerProbe::along_with). `present` is that of the last
-    /// connection that was made.
+    /// Runs a request that can grant a lock, and sends a probe with `ask` at the same time if one is due.
+    ///
+    /// The request is polled first, so the probe never delays it. `present` returns the state of the latest
+    /// connection. If the link reconnects during the request, the new connection is probed after the reply has
+    /// arrived. Errors of the probe are recorded, but never returned.
     pub(super) async fn along_with<T: Send, A>(
         self: &Arc<Self>,
         present: impl Fn() -> Arc<Self> + Send + Sync,
@@ -261,6 +269,14 @@ fn is_lasting(reply: &[u8]) -> bool {
     classify(why.unwrap_or_default()).kind == BackendErrorKind::Rejected
 }
 
+/// Returns how long a probe may take if its request has `timeout` left.
+///
+/// A request returns only when its probe has finished too. If the probe could take the whole timeout, a slow
+/// probe would make the request time out even though the server had granted the lock.
+pub(super) fn probe_timeout(timeout: Duration) -> Duration {
+    timeout - timeout / 8
+}
+
 /// Servers have real time, whatever clock the lock manager has.
 #[allow(clippy::disallowed_methods, reason = "a paused clock does not pause a server")]
 pub(super) fn now() -> Instant {
@@ -273,16 +289,4 @@ const REFRESH: Duration = Duration::from_secs(5);
 const MAX_UNANSWERED: u32 = 3;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_a_connection_has_revealed_stays_revealed() {
-        let server = KnownServer::default();
-        server.known().learn(Ok(Some(ServerAnswer::parse(b"uptime_in_seconds:11", now(), now()))));
-        for kind in [BackendErrorKind::Indeterminate, BackendErrorKind::Rejected] {
-            server.known().learn(Err(BackendError::new(kind, "x")));
-            assert!(server.uptime(now()).is_ok(), "{kind}");
-        }
-    }
-}
+mod tests;

@@ -1,4 +1,5 @@
 //! Replies to requests of users who may or may not run scripts, in any order.
+#![allow(deprecated, reason = "the deprecated API is the only public way to reach this code")]
 
 use std::{
     cell::RefCell,

@@ -1,4 +1,5 @@
 //! What a server says about itself.
+#![allow(deprecated, reason = "the deprecated API is the only public way to reach this code")]
 
 use std::time::{Duration, Instant};
 

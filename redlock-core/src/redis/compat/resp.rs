@@ -1,14 +1,11 @@
-//! The servers' protocol, as far as [`TcpConnection`](super::TcpConnection) needs it.
+//! The servers' protocol, as far as [`TcpConnection`](super::tcp::TcpConnection) needs it.
 
 use std::io;
 
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 
-use super::{
-    command::{Argument, Command},
-    reply::Value,
-};
+use crate::redis::{Argument, Command, Value};
 
 pub(super) fn pack_command(command: &Command<'_>) -> Vec<u8> {
     let arguments = command.arguments().map(|argument| match argument {

@@ -1,5 +1,4 @@
 //! A server over plain TCP, without a client library. It stays for programs that use it.
-#![allow(deprecated, reason = "it is made of parts that are")]
 
 use std::{fmt, io, pin::pin, sync::Arc, time::Duration};
 
@@ -13,12 +12,10 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::{
-    command::Command, error::classify_setup, link::ClientConnection, node::Node, reply::Value, resp,
-    tracking::Tracking, watcher::Reports,
-};
+use super::resp;
 use crate::{
     backend::{BackendError, BackendErrorKind},
+    redis::{ClientConnection, Command, Node, Reports, Tracking, Value, classify_setup},
     runtime::{BoxFuture, Runtime, TokioRuntime},
 };
 
