@@ -516,8 +516,11 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     }
 }
 
-/// The methods of a [`LockBackend`] that passes each request on to another one, without `name`. They are as
-/// `async_trait` writes them, also in the names of lifetimes, but without a box around the other's.
+/// Generates all methods of a [`LockBackend`] except `name`, each of which forwards to another backend.
+///
+/// The methods have the signatures that `async_trait` generates, but they return the other backend's future
+/// instead of boxing it a second time. `Arc<B>` and `Box<B>` use the macro. It is exported only because released
+/// programs may use it too.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! pass_on_requests {
