@@ -166,41 +166,71 @@ impl Line {
         }
     }
 
-    fn look(&mut self, ticket: u64, now: Instant, pace: Duration) -> View {
-        // A call that was passed over has its place again.
+    /// Brings the queue up to date for a call that has no attempt in flight, and returns the call's position.
+    ///
+    /// If the result is [`View::Turn`], the call has used up its turn and must make an attempt.
+    fn advance(&mut self, ticket: u64, now: Instant, pace: Duration) -> View {
+        // A call that was removed as stalled returns to its position here.
         let joined = self.place(ticket, now);
-        while let Some((other, stage)) = self.busy.filter(|(busy, _)| *busy != ticket) {
-            let until = *self.until.get_or_insert(now + GRACE);
-            if now < until {
-                return View::Behind(until);
-            }
-            if stage == Stage::Turn {
-                self.drop_stalled_calls(ticket, joined);
-                return View::Turn;
-            }
-            // Its lock has lapsed, or nobody polls it.
-            self.places.remove(&other);
-            self.leave(other);
+        self.skip_stalled_waiters(ticket, joined, now);
+        self.end_attempt(ticket, now);
+        let position = self.position(ticket, joined, now, pace);
+        if position == View::Turn {
+            self.begin_attempt(now);
         }
-        let own_stage = self.busy.take().map(|(_, stage)| stage);
-        if own_stage == Some(Stage::Turn) {
-            return View::Turn;
-        } else if self.first() == Some(ticket) {
-            return View::First;
-        } else if own_stage.is_some() {
-            // An earlier call has returned to the line during this call's attempt, and is waiting for it to end.
-            (self.busy, self.until) = (self.first().map(|first| (first, Stage::Turn)), Some(now + GRACE));
-            return View::Behind(now + GRACE);
-        }
-        let due = self.tried.filter(|tried| *tried > joined).map_or(joined + pace, |tried| tried + 2 * pace);
-        if now < due {
-            return View::Behind(due);
-        }
-        self.tried = Some(now);
-        View::Turn
+        position
     }
 
-    /// Removes every call except `ticket`, after a call has ignored its turn because it is not being polled.
+    /// Stops waiting for another call whose deadline has passed, because its lock has expired or it is no longer
+    /// being polled.
+    fn skip_stalled_waiters(&mut self, ticket: u64, joined: Instant, now: Instant) {
+        while let Some((other, stage)) = self.busy.filter(|(busy, _)| *busy != ticket)
+            && now >= *self.until.get_or_insert(now + GRACE)
+        {
+            if stage == Stage::Turn {
+                self.drop_stalled_calls(ticket, joined);
+            } else {
+                self.places.remove(&other);
+                self.leave(other);
+            }
+        }
+    }
+
+    /// Unblocks the queue if it was waiting for the attempt of this call, which has now failed.
+    fn end_attempt(&mut self, ticket: u64, now: Instant) {
+        let has_ended = self.busy.take_if(|(busy, stage)| *busy == ticket && *stage != Stage::Turn).is_some();
+        if has_ended && self.first() != Some(ticket) {
+            // An earlier call has returned to the queue during the attempt, and is waiting for it to end.
+            (self.busy, self.until) = (self.first().map(|first| (first, Stage::Turn)), Some(now + GRACE));
+        }
+    }
+
+    /// Returns the position of a call that joined the queue at `joined`, without changing the queue.
+    fn position(&self, ticket: u64, joined: Instant, now: Instant, pace: Duration) -> View {
+        match self.busy {
+            Some((busy, _)) if busy == ticket => View::Turn,
+            Some(_) => View::Behind(self.until.unwrap_or(now + GRACE)),
+            None if self.first() == Some(ticket) => View::First,
+            None => {
+                // The first call may have a much longer retry delay than this call. If no call has made an
+                // attempt within this call's `pace`, this call makes one out of turn.
+                let tried = self.tried.filter(|tried| *tried > joined);
+                let due = tried.map_or(joined + pace, |tried| tried + 2 * pace);
+                if now < due { View::Behind(due) } else { View::Turn }
+            }
+        }
+    }
+
+    /// Uses up a call's turn. An attempt out of turn is recorded at once, so that other waiters do not follow.
+    fn begin_attempt(&mut self, now: Instant) {
+        let had_turn = self.busy.take().is_some();
+        if !had_turn {
+            self.tried = Some(now);
+        }
+    }
+
+    /// Gives the turn to `ticket` and removes all other calls, after a call has ignored its turn because it is not
+    /// being polled.
     ///
     /// Many other calls may be stalled too, and waiting for each of them would take [`GRACE`] each time. The
     /// removed calls are woken, and those that are still polled return to their previous positions.
@@ -208,7 +238,7 @@ impl Line {
         self.places.remove(&ticket);
         self.to_wake.extend(mem::take(&mut self.places).into_values().filter_map(|(_, waker)| waker));
         self.place(ticket, joined);
-        self.busy = None;
+        self.busy = Some((ticket, Stage::Turn));
     }
 }
 
@@ -265,9 +295,10 @@ impl Ticket {
         self.queued
     }
 
-    /// Looks at the line, for a call that has no round under way, and waits for `pace` between two.
-    pub(crate) fn look(&self, now: Instant, pace: Duration) -> View {
-        self.if_queued(|line| line.look(self.number, now, pace)).unwrap_or(View::First)
+    /// Brings the queue up to date, and returns the position of this call, which must have no attempt in flight.
+    /// `pace` is the longest time that the call wants to wait between two attempts.
+    pub(crate) fn advance(&self, now: Instant, pace: Duration) -> View {
+        self.if_queued(|line| line.advance(self.number, now, pace)).unwrap_or(View::First)
     }
 
     /// Completes when the call has its turn, or was passed over. Outside of the line, it never does.
@@ -512,7 +543,7 @@ mod tests {
                     }
                     4 if !waiting.is_empty() => {
                         let ticket = &waiting[usize::from(choice) % waiting.len()];
-                        let view = ticket.look(now + Duration::from_millis(choice.into()), GRACE / 50);
+                        let view = ticket.advance(now + Duration::from_millis(choice.into()), GRACE / 50);
                         prop_assert!(ticket.turn().now_or_never().is_none(), "{view:?}");
                     }
                     _ => {}
@@ -520,7 +551,7 @@ mod tests {
             }
             drop(held);
             for ticket in waiting {
-                prop_assert!(matches!(ticket.look(now, GRACE), View::Turn | View::First));
+                prop_assert!(matches!(ticket.advance(now, GRACE), View::Turn | View::First));
             }
             prop_assert!(waiters.lines().by_hash.values().all(Line::is_idle));
         }

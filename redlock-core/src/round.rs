@@ -9,7 +9,7 @@ use std::{
 use crate::{
     error::{LostRound, reply::NodeReply},
     round::{claim::Claim, fan_out::FanOut, fencing::Fence, nodes::Nodes, votes::Votes},
-    rules::quorum::{LossReason, Tally, Vote, quorum},
+    rules::quorum::Patience,
     runtime::rarely,
     telemetry::Verb,
     token::Token,
@@ -59,6 +59,18 @@ pub(crate) struct Bounds {
     pub(crate) after_split_vote: bool,
 }
 
+impl Bounds {
+    /// Returns how long the round should wait for more replies if it is failing at `now`.
+    fn patience(&self, now: Instant) -> Patience {
+        let is_last = self.last_from.is_some_and(|from| from <= now);
+        match (self.after_split_vote, is_last) {
+            (true, _) => Patience::AfterSplitVote { is_last },
+            (false, true) => Patience::LastAttempt,
+            (false, false) => Patience::WillRetry,
+        }
+    }
+}
+
 impl AcquireRound {
     /// Sends nothing yet. One that is `fenced` is not won without a fencing token.
     pub(crate) fn new(nodes: &Arc<Nodes>, claim: Arc<Claim>, fenced: bool, bounds: Bounds) -> Self {
@@ -86,26 +98,10 @@ impl AcquireRound {
         is_granted && self.keep()
     }
 
-    /// Collects the votes. A round that others follow gives up early, unless the missing replies may end
-    /// them. The last one waits for silent nodes if only they can show why it was lost.
+    /// Collects the votes, and returns whether a quorum granted the request before `valid_until`.
     async fn is_granted(&mut self, valid_until: Instant) -> bool {
         let Self { nodes, votes, fan_out, bounds, .. } = self;
-        let is_last = || bounds.last_from.is_some_and(|from| from <= nodes.now());
-        loop {
-            let last = is_last();
-            votes.yield_early(!last);
-            let enough = |tally: &Tally| {
-                if bounds.after_split_vote {
-                    return tally.number(Vote::No) >= quorum(nodes.len());
-                }
-                tally.loss_reason() != LossReason::NoQuorum || !last && !tally.may_be_rejected()
-            };
-            let is_granted = votes.collect(fan_out, Some(valid_until), enough).await;
-            // It may have turned out to be the last one.
-            if is_granted || last || !is_last() {
-                return is_granted;
-            }
-        }
+        votes.collect(fan_out, Some(valid_until), || bounds.patience(nodes.now())).await
     }
 
     /// Accepts a won round that began at `start`. Requests without a reply yet continue in the background.

@@ -114,6 +114,11 @@ impl Terms {
         Self { resources: name.clone(), retry, ..self.clone() }
     }
 
+    /// Returns whether the call waits in the lock manager's queue. A call that makes a single attempt does not.
+    pub(crate) fn is_queued(&self) -> bool {
+        !self.retry.is_single()
+    }
+
     /// What a round writes.
     pub(crate) fn claim(&self, nodes: &Nodes) -> Arc<Claim> {
         nodes.claim(self.resources.clone(), self.asked, self.note.clone(), self.shared)

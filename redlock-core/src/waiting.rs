@@ -64,32 +64,55 @@ impl<'a> Waiting<'a> {
         Manager { nodes, waiters, .. }: &'a Manager,
         terms: &'a Terms,
     ) -> Result<Self, Error> {
-        let stands_in_line = !terms.retry.is_single();
-        let ticket = waiters.ticket(&terms.resources, terms.fenced);
-        let mut call = Self::new(
-            nodes,
-            terms,
-            if stands_in_line && terms.shared { ticket.for_reader() } else { ticket },
-        );
-        let timeout = call.attempts.node_timeout;
-        if stands_in_line && call.ticket.join(call.begun, timeout) && call.has_delay() {
-            rarely(call.wait(pending())).await?;
-        } else if !stands_in_line && call.ticket.follow_release(call.begun) {
-            let ticket = call.ticket.take();
-            rarely(call.briefly(timeout, ticket.turn())).await;
+        let mut ticket = waiters.ticket(&terms.resources, terms.fenced);
+        if terms.is_queued() && terms.shared {
+            ticket = ticket.for_reader();
+        }
+        let mut call = Self::new(nodes, terms, ticket);
+        if terms.is_queued() {
+            call.wait_in_queue().await?;
+        } else {
+            call.wait_for_own_release().await;
         }
         if !terms.shared {
-            let (away, mut rivals) =
-                call.ticket.rivals(|known| (known.comes_back(call.begun, !stands_in_line), *known));
-            if !away.is_zero() && rivals.are_likely() && call.has_delay() {
-                let reports = Reports::new(nodes, &terms.resources, terms.fenced);
-                rarely(call.wait(reports.let_others_go_first(away, &mut rivals).map(|()| true))).await?;
-            } else if !away.is_zero() {
-                rarely(call.briefly(away, pending())).await;
-            }
-            call.rivals = rivals;
+            call.back_off_for_other_processes().await?;
         }
         Ok(call)
+    }
+
+    /// Joins this lock manager's wait queue for the resources, and waits for the calls that are ahead.
+    async fn wait_in_queue(&mut self) -> Result<(), Error> {
+        let is_behind = self.ticket.join(self.begun, self.attempts.node_timeout);
+        if is_behind && self.has_delay() {
+            rarely(self.wait(pending())).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the nodes have replied to this lock manager's release of the same resources, if one is in
+    /// flight. A call with a single attempt would otherwise be refused by a lock that was already released.
+    async fn wait_for_own_release(&mut self) {
+        if self.ticket.follow_release(self.begun) {
+            let ticket = self.ticket.take();
+            rarely(self.briefly(self.attempts.node_timeout, ticket.turn())).await;
+        }
+    }
+
+    /// Delays the first attempt if this lock manager has just released the lock and other processes may be
+    /// waiting for it.
+    async fn back_off_for_other_processes(&mut self) -> Result<(), Error> {
+        let (begun, is_single) = (self.begun, !self.terms.is_queued());
+        let (delay, mut rivals) = self.ticket.rivals(|known| (known.comes_back(begun, is_single), *known));
+        if !delay.is_zero() {
+            if rivals.are_likely() && self.has_delay() {
+                let reports = Reports::new(self.nodes, &self.terms.resources, self.terms.fenced);
+                rarely(self.wait(reports.let_others_go_first(delay, &mut rivals).map(|()| true))).await?;
+            } else {
+                rarely(self.briefly(delay, pending())).await;
+            }
+        }
+        self.rivals = rivals;
+        Ok(())
     }
 
     /// How much time the next attempt has.
@@ -101,7 +124,7 @@ impl<'a> Waiting<'a> {
     }
 
     fn is_queueing_reader(&self) -> bool {
-        self.terms.shared && !self.terms.retry.is_single()
+        self.terms.shared && self.terms.is_queued()
     }
 
     /// Waits until another attempt is worth it, after one that was lost. An error when none follows.
@@ -189,7 +212,7 @@ impl<'a> Waiting<'a> {
         let (nodes, mut reported) = (self.nodes, pin!(reported.fuse()));
         let was_told = loop {
             let now = nodes.now();
-            let view = self.ticket.look(now, self.attempts.pace);
+            let view = self.ticket.advance(now, self.attempts.pace);
             let is_behind = matches!(view, View::Behind(_));
             if is_behind && let Some(took) = self.ticket.attempt_time() {
                 self.attempts.learn(took);

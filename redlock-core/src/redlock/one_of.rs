@@ -44,7 +44,7 @@ pub(crate) async fn acquire_one_of(manager: &Manager, terms: &Terms) -> Result<L
     let Attempts { node_timeout, give_up, .. } = waiting.attempts;
     let mut search = Search { manager, terms, node_timeout, give_up, attempts: 0 };
     let mut first = None;
-    let is_behind = !terms.retry.is_single() && waiting.ticket.join(waiting.begun, node_timeout);
+    let is_behind = terms.is_queued() && waiting.ticket.join(waiting.begun, node_timeout);
     if is_behind && waiting.has_delay() {
         waiting.wait(search.until_one_is_free(&mut first)).await?;
     } else if !is_behind && terms.retry.allows_attempt_after(1) {
@@ -58,7 +58,7 @@ pub(crate) async fn acquire_one_of(manager: &Manager, terms: &Terms) -> Result<L
             decided => return decided,
         };
         let (are_held, now) = (matches!(lost, Error::Contended(_)), nodes.now());
-        if !terms.retry.is_single() && !waiting.ticket.is_queued() {
+        if terms.is_queued() && !waiting.ticket.is_queued() {
             waiting.ticket.join(now, node_timeout);
         }
         if are_held {

@@ -1,6 +1,6 @@
 //! The fencing token of a round: the grants agree on it, or the nodes raise their counters in another trip.
 
-use std::{future::poll_fn, num::NonZeroU64, time::Instant};
+use std::{num::NonZeroU64, time::Instant};
 
 use crate::{
     round::AcquireRound,
@@ -51,7 +51,7 @@ impl AcquireRound {
         let mut raise = RaiseTally::new(to, nodes.len(), nodes.fence_quorum());
         loop {
             let counted = votes.replies().len();
-            let more = poll_fn(|cx| votes.receive(fan_out, Some(deadline), cx)).await;
+            let more = votes.receive(fan_out, Some(deadline)).await;
             votes.replies()[counted..].iter().for_each(|reply| raise.count(reply.fence));
             match raise.decision() {
                 Raised::Open if more => {}

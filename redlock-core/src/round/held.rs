@@ -9,10 +9,7 @@ use std::{
 use crate::{
     error::{LostRound, reply::NodeReply},
     round::{annotation, claim::Claim, nodes::Nodes, votes::Votes},
-    rules::{
-        quorum::{LossReason, Tally},
-        validity::Ttl,
-    },
+    rules::{quorum::Patience, validity::Ttl},
     telemetry::Verb,
 };
 
@@ -37,7 +34,7 @@ pub(crate) async fn extend(
     let timeout = nodes.timeout(ttl).min(timeout).min(deadline.saturating_duration_since(start));
     let mut fan_out = nodes.extend_all(claim, fence, ttl, timeout);
     let mut votes = Votes::new(nodes);
-    let won = votes.collect(&mut fan_out, Some(deadline), is_conclusive).await;
+    let won = votes.collect(&mut fan_out, Some(deadline), || Patience::Holder).await;
     if won {
         fan_out.put_back_where_refused();
     }
@@ -63,7 +60,7 @@ pub(crate) async fn extend(
 pub(crate) async fn release(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> Result<bool, LostRound> {
     let mut fan_out = nodes.release_all(claim);
     let mut votes = Votes::new(nodes);
-    if votes.collect(&mut fan_out, None, is_conclusive).await {
+    if votes.collect(&mut fan_out, None, || Patience::Holder).await {
         nodes.telemetry().round(Verb::Release, &claim.token, None, votes.tally());
         return Ok(true);
     }
@@ -80,16 +77,10 @@ pub(crate) async fn release(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> Result<bo
 pub(crate) async fn shorten(nodes: &Arc<Nodes>, claim: &Arc<Claim>, remaining: Duration) -> bool {
     let mut fan_out = nodes.shorten_all(claim, nodes.drift().ttl_for(remaining, claim.ledger.ttl()));
     let mut votes = Votes::new(nodes);
-    let won = votes.collect(&mut fan_out, None, is_conclusive).await;
+    let won = votes.collect(&mut fan_out, None, || Patience::Holder).await;
     let failure = (!won).then(|| votes.tally().loss_reason());
     nodes.telemetry().round(Verb::Shorten, &claim.token, failure, votes.tally());
     // Writing the note again makes it expire together with the keys.
     annotation::write(nodes, claim).await;
     !votes.tally().no_quorum_holds()
-}
-
-/// Whether a lost round is conclusive for a holder, who has to know whether the lock is lost. The last reply
-/// may be the first to show it.
-pub(crate) fn is_conclusive(tally: &Tally) -> bool {
-    tally.no_quorum_holds() || tally.loss_reason() == LossReason::Rejected
 }

@@ -9,11 +9,8 @@ use std::{
 use crate::{
     backend::note::Note,
     error::{Error, LossCause},
-    round::{
-        AcquireRound, Bounds, WonRound, claim::Claim, fencing::Fence, held::is_conclusive, nodes::Nodes,
-        votes::Votes,
-    },
-    rules::validity::Ttl,
+    round::{AcquireRound, Bounds, WonRound, claim::Claim, fencing::Fence, nodes::Nodes, votes::Votes},
+    rules::{quorum::Patience, validity::Ttl},
     telemetry::Verb,
 };
 
@@ -66,7 +63,7 @@ impl Takeover {
     pub(crate) async fn decide(mut self, start: Instant) -> Result<WonRound, Error> {
         let valid_until = start + self.round.nodes.drift().validity(self.ttl);
         let Self { round, .. } = &mut self;
-        let is_won = round.votes.collect(&mut round.fan_out, Some(valid_until), is_conclusive).await;
+        let is_won = round.votes.collect(&mut round.fan_out, Some(valid_until), || Patience::Holder).await;
         if is_won && round.keep() {
             self.clear_up().await;
             return Ok(self.round.accept(start, valid_until));

@@ -1,12 +1,6 @@
 //! The votes of one round: this collects the replies, and [`Tally`] decides.
 
-use std::{
-    future::poll_fn,
-    mem,
-    sync::Arc,
-    task::{Context, Poll, ready},
-    time::Instant,
-};
+use std::{mem, sync::Arc, time::Instant};
 
 use crate::{
     backend::{BackendError, BackendErrorKind},
@@ -15,7 +9,7 @@ use crate::{
         reply::{NodeOutcome, NodeReply},
     },
     round::{fan_out::FanOut, node::Node, nodes::Nodes},
-    rules::quorum::{Decision, Tally, quorum},
+    rules::quorum::{Decision, Patience, Tally, quorum},
 };
 
 /// The votes of a round, and their replies.
@@ -25,9 +19,6 @@ pub(crate) struct Votes {
     tally: Tally,
     /// In the order in which they came.
     replies: Vec<NodeReply>,
-    /// Whether a contended round gives up when only silent nodes could still decide it: another round is
-    /// cheap then, and clients that block each other are not.
-    yields_early: bool,
     /// Whether a node has to be [admitted](Nodes::admission) to vote.
     admits: bool,
     /// The clock at the last replies, if there is a deadline.
@@ -42,7 +33,6 @@ impl Votes {
             nodes: nodes.clone(),
             tally: Tally::new(nodes.len()),
             replies: Vec::with_capacity(nodes.len()),
-            yields_early: false,
             admits: false,
             read: None,
             last_vote: None,
@@ -56,65 +46,50 @@ impl Votes {
         Self { tally: Tally::with_quorum(nodes.len(), needed), admits: true, ..Self::new(nodes) }
     }
 
-    pub(crate) fn yield_early(&mut self, yes: bool) {
-        self.yields_early = yes;
-    }
-
-    /// Returns whether the round is won. For one that is lost, it waits until the replies are `enough`. A
-    /// grant that arrives at the deadline or later does not count, and ends the round: the clock is read
-    /// again for every reply, and never before it.
+    /// Collects replies until the round is [final](Tally::is_final), and returns whether a quorum granted it.
+    ///
+    /// `patience` is called again after each reply, because an attempt can become the call's last attempt while
+    /// it waits.
     pub(crate) async fn collect(
         &mut self,
         fan_out: &mut FanOut,
         deadline: Option<Instant>,
-        enough: impl Fn(&Tally) -> bool + Send + Sync,
+        patience: impl Fn() -> Patience + Send + Sync,
     ) -> bool {
-        let is_over = |tally: &Tally| match tally.decision() {
-            Decision::Open => false,
-            decision => decision == Decision::Won || enough(tally),
-        };
-        poll_fn(|cx| {
-            let goes_on = !is_over(&self.tally)
-                && ready!(self.receive(fan_out, deadline, cx))
-                && !is_over(&self.tally)
-                && !self.should_give_up();
-            if goes_on { Poll::Pending } else { Poll::Ready(()) }
-        })
-        .await;
+        while !self.tally.is_final(patience(), self.unresponsive()) && self.receive(fan_out, deadline).await {
+        }
         self.tally.decision() == Decision::Won
     }
 
-    /// Counts the votes of the replies that have come, if any. Returns whether another one can count: not
-    /// when none are left, or the deadline has passed. The next one wakes the task.
-    pub(super) fn receive(
-        &mut self,
-        fan_out: &mut FanOut,
-        deadline: Option<Instant>,
-        cx: &mut Context<'_>,
-    ) -> Poll<bool> {
+    /// Waits for at least one reply, and counts the votes of all replies that have arrived. Returns `false` if no
+    /// further vote can count, because all nodes have replied or the deadline has passed.
+    pub(super) async fn receive(&mut self, fan_out: &mut FanOut, deadline: Option<Instant>) -> bool {
         let counted = self.replies.len();
-        let none_left = fan_out.poll(cx, &mut self.replies).is_ready();
-        if self.replies.len() == counted && !none_left {
-            return Poll::Pending;
-        }
+        let expects_more = fan_out.receive(&mut self.replies).await;
+        // The clock must be read after the replies have arrived. Otherwise a pause of this process could make a
+        // late grant look timely.
         self.read = deadline.map(|_| self.nodes.now());
-        let late = self.read.zip(deadline).is_some_and(|(now, deadline)| now >= deadline);
-        for reply in counted..self.replies.len() {
-            if let NodeOutcome::Granted | NodeOutcome::Refused = self.replies[reply].outcome {
-                self.last_vote = self.read;
-            }
-            if let NodeOutcome::Granted = self.replies[reply].outcome {
-                let outcome = if late { NodeOutcome::Late } else { self.vote_of_a_grant(reply) };
-                if !matches!(outcome, NodeOutcome::Granted) {
-                    self.replies[reply].fence = None;
-                }
-                self.replies[reply].outcome = outcome;
-            }
-            if let Some(vote) = self.replies[reply].outcome.vote() {
-                self.tally.count(vote);
-            }
+        let is_late = self.read.zip(deadline).is_some_and(|(now, deadline)| now >= deadline);
+        (counted..self.replies.len()).for_each(|reply| self.count(reply, is_late));
+        expects_more && !is_late
+    }
+
+    /// Counts the vote of the reply at this index. A grant does not count if it is late, or if its node may not
+    /// vote.
+    fn count(&mut self, reply: usize, is_late: bool) {
+        if let NodeOutcome::Granted | NodeOutcome::Refused = self.replies[reply].outcome {
+            self.last_vote = self.read;
         }
-        Poll::Ready(!(late || none_left))
+        if let NodeOutcome::Granted = self.replies[reply].outcome {
+            let outcome = if is_late { NodeOutcome::Late } else { self.vote_of_a_grant(reply) };
+            if !matches!(outcome, NodeOutcome::Granted) {
+                self.replies[reply].fence = None;
+            }
+            self.replies[reply].outcome = outcome;
+        }
+        if let Some(vote) = self.replies[reply].outcome.vote() {
+            self.tally.count(vote);
+        }
     }
 
     /// Forgets the replies, for another request of the same round.
@@ -166,13 +141,14 @@ impl Votes {
         }
     }
 
-    fn should_give_up(&self) -> bool {
+    /// Returns the number of nodes that have not replied and are not expected to reply soon.
+    fn unresponsive(&self) -> usize {
         let is_missing = |node: &usize| self.replies.iter().all(|reply| reply.node != *node);
         // A new client does not know yet which nodes are silent, and first connects to all of them.
         let most_have_replied = self.replies.len() >= quorum(self.nodes.len());
         let may_be_silent = |node: &Node| node.is_silent() || most_have_replied && !node.has_connected();
         let is_silent = |node: &usize| is_missing(node) && may_be_silent(self.nodes.get(*node));
-        self.yields_early && self.tally.should_give_up((0..self.nodes.len()).filter(is_silent).count())
+        (0..self.nodes.len()).filter(is_silent).count()
     }
 
     /// The vote of a node that grants. Where it has none, its keys are removed as if it had.

@@ -40,6 +40,24 @@ pub(crate) enum LossReason {
     Rejected,
 }
 
+/// How long a round that cannot succeed keeps waiting for the remaining replies.
+///
+/// A successful round always ends as soon as it has a quorum. A failed round may need more replies to find out
+/// why it failed, and how much that matters depends on what the caller does next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// Another attempt will follow, so the round ends as early as possible. It waits only for replies that could
+    /// show that the nodes reject the request, which would make a retry pointless.
+    WillRetry,
+    /// No attempt will follow, so the round waits until it knows which error to report.
+    LastAttempt,
+    /// The attempt follows a split vote. It waits until a majority has refused, because only those replies can
+    /// show whether another client holds the lock. `is_last` is set if no further attempt is allowed.
+    AfterSplitVote { is_last: bool },
+    /// The round extends, releases or takes over a lock. It waits until it knows whether the lock is lost.
+    Holder,
+}
+
 /// The votes of one round, at most one for each node.
 #[derive(Clone, Debug)]
 pub(crate) struct Tally {
@@ -81,11 +99,27 @@ impl Tally {
         }
     }
 
-    /// Whether to give up: another client wants the same resources, and only nodes that are silent could still
-    /// decide the round. Two clients that wait for them would only block each other. `silent`: how many of
-    /// the nodes without a vote are.
-    pub(crate) fn should_give_up(&self, silent: usize) -> bool {
-        self.number(Vote::No) > 0 && silent == self.missing()
+    /// Returns whether the round should stop waiting for replies.
+    ///
+    /// `unresponsive` is the number of nodes that have not voted yet and are not expected to reply soon.
+    pub(crate) fn is_final(&self, patience: Patience, unresponsive: usize) -> bool {
+        // Two competing clients that both waited for an unresponsive node would block each other until the
+        // timeout. A client that can try again gives up instead, and so frees its keys.
+        let can_retry = matches!(patience, Patience::WillRetry | Patience::AfterSplitVote { is_last: false });
+        if can_retry && self.number(Vote::No) > 0 && unresponsive == self.missing() {
+            return true;
+        }
+        let reason = self.loss_reason();
+        match (self.decision(), patience) {
+            (Decision::Won, _) => true,
+            (Decision::Open, _) => false,
+            (Decision::Lost, Patience::WillRetry) => {
+                reason != LossReason::NoQuorum || !self.may_be_rejected()
+            }
+            (Decision::Lost, Patience::LastAttempt) => reason != LossReason::NoQuorum,
+            (Decision::Lost, Patience::AfterSplitVote { .. }) => self.number(Vote::No) >= quorum(self.nodes),
+            (Decision::Lost, Patience::Holder) => reason == LossReason::Rejected || self.no_quorum_holds(),
+        }
     }
 
     /// Why the round was not won. A missing vote counts as a node that did not reply, so the next vote may
@@ -103,7 +137,7 @@ impl Tally {
     }
 
     /// Whether the missing votes may show that retries are pointless.
-    pub(crate) fn may_be_rejected(&self) -> bool {
+    fn may_be_rejected(&self) -> bool {
         let rejected = self.number(Vote::Rejected);
         rejected > 0 && rejected + self.missing() > self.nodes - self.quorum
     }
@@ -240,18 +274,44 @@ mod tests {
     }
 
     #[test]
-    fn a_contended_round_is_given_up_when_only_silent_nodes_are_left() {
-        let mut tally = Tally::new(5);
-        tally.count(Vote::Yes);
-        tally.count(Vote::Yes);
-        assert!(!tally.should_give_up(3), "no other client wants it: a slow node may still grant");
-        tally.count(Vote::No);
-        assert!(!tally.should_give_up(1), "one node is not silent");
-        assert!(tally.should_give_up(2));
-        tally.count(Vote::No);
-        assert_eq!(tally.decision(), Decision::Open);
-        assert!(tally.should_give_up(1));
-        assert!(!tally.should_give_up(0));
+    fn round_stops_waiting_according_to_its_patience() {
+        use Vote::{Failed, No, Rejected, Yes};
+
+        let patiences = [
+            Patience::WillRetry,
+            Patience::LastAttempt,
+            Patience::AfterSplitVote { is_last: false },
+            Patience::AfterSplitVote { is_last: true },
+            Patience::Holder,
+        ];
+        // Each row has the votes so far of five nodes, how many of the other nodes are unresponsive, and whether
+        // the round is final for each of the `patiences`.
+        for (case, votes, unresponsive, expected) in [
+            ("no replies", &[][..], 0, [false; 5]),
+            ("a quorum has granted", &[Yes, Yes, Yes], 0, [true; 5]),
+            ("no contention, so a slow node may still grant", &[Yes, Yes], 3, [false; 5]),
+            ("contention, but a responsive node can decide", &[Yes, Yes, No], 1, [false; 5]),
+            (
+                "contention, and the rest is unresponsive",
+                &[Yes, Yes, No],
+                2,
+                [true, false, true, false, false],
+            ),
+            ("a majority has refused", &[No, No, No], 0, [true; 5]),
+            (
+                "refused, but not yet by a majority",
+                &[Yes, No, No, Failed],
+                0,
+                [true, true, false, false, false],
+            ),
+            ("too many nodes have failed", &[Failed, Failed, Failed], 0, [true, false, false, false, false]),
+            ("the last replies may be rejections", &[Failed, Failed, Rejected], 0, [false; 5]),
+            ("a majority has rejected", &[Rejected; 3], 0, [true, true, false, false, true]),
+        ] {
+            let mut tally = Tally::new(5);
+            votes.iter().for_each(|vote| tally.count(*vote));
+            assert_eq!(patiences.map(|patience| tally.is_final(patience, unresponsive)), expected, "{case}");
+        }
     }
 
     /// Also that of a round with a quorum of grants: they may be too late, or agree on no fencing token.
