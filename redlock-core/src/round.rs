@@ -22,6 +22,7 @@ pub(crate) mod cleanup;
 pub(crate) mod fan_out;
 mod fencing;
 pub(crate) mod held;
+pub(crate) mod inspection;
 pub(crate) mod ledger;
 pub(crate) mod node;
 pub(crate) mod nodes;

@@ -6,10 +6,6 @@ use redis::{
     Cmd, Pipeline, RedisFuture, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection},
 };
-#[cfg(feature = "smol")]
-use redlock_core::SmolRuntime;
-#[cfg(feature = "tokio")]
-use redlock_core::TokioRuntime;
 use redlock_core::{
     BackendError, Runtime,
     redis::{self as server, ClientConnection, Command},
@@ -20,6 +16,7 @@ use crate::ordered_cluster::{self, Queued};
 use crate::{
     error::{classify, error_line},
     packed::Packed,
+    runtime::{runtime, unconstrained},
 };
 
 /// A connection to a node.
@@ -93,33 +90,6 @@ impl<C> Connection<C> {
         let error = classify(error);
         Err(if is_over { error.disconnected() } else { error })
     }
-}
-
-/// The runtime of the caller, as redis-rs finds it: tokio inside of its context, and smol elsewhere. `None`
-/// outside of tokio, if only tokio is compiled in.
-pub(crate) fn runtime() -> Option<Arc<dyn Runtime>> {
-    #[cfg(feature = "tokio")]
-    if let Ok(runtime) = TokioRuntime::try_current() {
-        return Some(Arc::new(runtime.bound()));
-    }
-    #[cfg(feature = "smol")]
-    let elsewhere: Option<Arc<dyn Runtime>> = Some(Arc::new(SmolRuntime::new()));
-    #[cfg(not(feature = "smol"))]
-    let elsewhere = None;
-    elsewhere
-}
-
-/// The future without tokio's cooperative budget: a task that has used it up would find redis-rs' queue
-/// "full", and a later request would overtake this one.
-#[cfg(feature = "tokio")]
-pub(crate) fn unconstrained<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    tokio::task::unconstrained(future)
-}
-
-/// Only tasks of tokio have a budget.
-#[cfg(not(feature = "tokio"))]
-pub(crate) fn unconstrained<F: Future>(future: F) -> F {
-    future
 }
 
 fn to_value(reply: Value) -> server::Value {

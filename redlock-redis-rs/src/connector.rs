@@ -2,9 +2,8 @@
 
 #[cfg(feature = "sentinel")]
 use std::sync::Arc;
-use std::time::Duration;
 #[cfg(feature = "cluster")]
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 #[cfg(feature = "sentinel")]
 use futures_util::lock::Mutex;
@@ -17,12 +16,12 @@ use redis::sentinel::{SentinelClient, SentinelNodeConnectionInfo, SentinelServer
 use redis::{
     AsyncConnectionConfig, Client, ConnectionAddr, RedisError, RedisResult,
     aio::{AsyncPushSender, MultiplexedConnection},
-    io::tcp::{TcpSettings, socket2::TcpKeepalive},
 };
 #[cfg(feature = "cluster")]
 use redis::{
     cluster::{ClusterClient, ClusterClientBuilder, ClusterConfig},
     cluster_async::ClusterConnection,
+    io::tcp::TcpSettings,
 };
 #[cfg(feature = "sentinel")]
 use redlock_core::PerRuntime;
@@ -30,6 +29,8 @@ use redlock_core::{BackendError, node_url::OpenError, redis::LeadsTo};
 
 #[cfg(feature = "cluster")]
 use crate::ordered_cluster::Queued;
+#[cfg(any(feature = "cluster", feature = "sentinel"))]
+use crate::socket::for_locks;
 use crate::{
     connection::{Connection, LazyConnection},
     error::classify,
@@ -158,21 +159,24 @@ impl Connector {
         classify(error)
     }
 
-    /// Whether connections are encrypted, as far as can be seen from outside.
-    #[cfg(any(feature = "smol-rustls", feature = "tokio-rustls"))]
-    pub(crate) fn may_use_tls(&self) -> bool {
-        match self {
+    /// Installs a crypto provider if the connections may use TLS. A program without TLS keeps its own choice.
+    fn prepare_tls(&self) {
+        let may_use_tls = match self {
             Self::Server(client) => {
                 matches!(client.get_connection_info().addr(), ConnectionAddr::TcpTls { .. })
             }
+            // The other clients do not reveal whether they use TLS.
             _ => true,
+        };
+        if may_use_tls {
+            tls::install_crypto_provider();
         }
     }
 
     /// Connects; the tasks that the connection needs run on the caller's runtime. The server has sent a reply
     /// when this returns.
     pub(crate) async fn connect(&self) -> Result<Connection<LazyConnection>, BackendError> {
-        tls::prepare(self);
+        self.prepare_tls();
         let connected = match self {
             Self::Server(client) => login::connect(client, &config()).await,
             Self::EachTime(client) => {
@@ -203,7 +207,7 @@ impl Connector {
         &self,
         pushes: impl AsyncPushSender,
     ) -> RedisResult<MultiplexedConnection> {
-        tls::prepare(self);
+        self.prepare_tls();
         let config = config().set_push_sender(pushes);
         match self {
             Self::Server(client) => login::connect_to_watch(client, &config).await,
@@ -251,27 +255,6 @@ fn config() -> AsyncConnectionConfig {
         .set_dns_resolver(OwnThread)
 }
 
-/// A client's socket options, with those that a lock needs.
-pub(crate) fn for_locks(settings: &TcpSettings) -> TcpSettings {
-    // Without delay, since each write is small and nothing follows it before its replies.
-    let mut settings = settings.clone().set_nodelay(true);
-    if settings.keepalive().is_none() {
-        let keep_alive = TcpKeepalive::new().with_time(PROBE);
-        // By default, the kernel asks an idle host that has vanished again only after more than a minute.
-        #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos", windows))]
-        let keep_alive = keep_alive.with_interval(PROBE);
-        settings = settings.set_keepalive(keep_alive);
-    }
-    // The kernel discards what it could not deliver for so long, with the connection. Otherwise it would
-    // deliver every acquire of a network cut when the network heals: each was given up long ago, and would
-    // hold its keys for a whole TTL.
-    #[cfg(any(target_os = "linux", target_os = "android", target_os = "fuchsia"))]
-    if settings.user_timeout().is_none() {
-        settings = settings.set_user_timeout(SILENCE);
-    }
-    settings
-}
-
 /// How many commands may wait to be written. When the queue is full, later commands overtake those that wait
 /// for room.
 const QUEUE: usize = 1 << 16;
@@ -284,9 +267,3 @@ const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a server of a Cluster may take for an answer.
 #[cfg(feature = "cluster")]
 const ANSWER: Duration = Duration::from_secs(2);
-/// How often the kernel asks the other side of an idle connection whether it is there.
-const PROBE: Duration = Duration::from_secs(1);
-/// How long the other side's kernel may be silent before the connection counts as broken. One probe may be
-/// lost.
-#[cfg(any(target_os = "linux", target_os = "android", target_os = "fuchsia"))]
-const SILENCE: Duration = Duration::from_millis(2_500);

@@ -13,7 +13,7 @@ use redis::{
 };
 use tokio::sync::Mutex;
 
-use crate::connection::runtime;
+use crate::runtime::runtime;
 
 /// Checks for a failover after a request has timed out. All clones together run at most one check at a time.
 #[derive(Clone, Default)]

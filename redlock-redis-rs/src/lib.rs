@@ -41,6 +41,10 @@ mod open;
 mod ordered_cluster;
 mod packed;
 #[cfg(any(feature = "smol", feature = "tokio"))]
+mod runtime;
+#[cfg(any(feature = "smol", feature = "tokio"))]
+mod socket;
+#[cfg(any(feature = "smol", feature = "tokio"))]
 mod tls;
 #[cfg(any(feature = "smol", feature = "tokio"))]
 mod url;

@@ -8,8 +8,8 @@ use redis::{
 use redlock_core::redis::refuses_certificate;
 
 use crate::{
-    connector::for_locks,
     error::{asks_for_another_connection, refusal, refuses_everybody},
+    socket::for_locks,
 };
 
 /// Connects to the client's server and logs in. The server has sent a reply when this returns.

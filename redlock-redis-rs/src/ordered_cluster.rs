@@ -16,8 +16,8 @@ use redis::{
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    connection::{runtime, unconstrained},
     failover::FailoverCheck,
+    runtime::{runtime, unconstrained},
 };
 
 /// A Cluster's connection. Commands for one slot take effect in the order of their first polls: each is sent

@@ -1,14 +1,14 @@
 //! Who holds a lock, for people.
 
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use std::collections::BTreeSet;
 
 use crate::{
     backend::{BackendError, BackendErrorKind, inspect::KeyState},
     error::{Error, LostRound, reply::NodeOutcome},
     redlock::Redlock,
     resources::Resources,
+    round::inspection::Inspection,
     rules::quorum::{LossReason, Vote, quorum},
-    runtime::within,
 };
 
 impl Redlock {
@@ -55,32 +55,27 @@ impl Redlock {
         let (nodes, names) = (&self.manager.nodes, self.keys(names));
         names.validate()?;
         let (quorum, longest) = (quorum(nodes.len()), nodes.settings().longest_wait());
-        let ask = |at| {
-            let (node, names) = (nodes.get(at), &names);
-            async move {
-                let answer =
-                    match within(&**nodes.runtime(), longest, node.inspect(names, true, longest)).await {
-                        // The user may not be allowed to read notes.
-                        Some(Err(error)) if error.kind() == BackendErrorKind::Rejected => {
-                            within(&**nodes.runtime(), longest, node.inspect(names, false, longest)).await
-                        }
-                        answer => answer,
-                    };
-                (at, answer.unwrap_or_else(|| Err(BackendError::timed_out(longest))))
-            }
-        };
-        let mut asked: FuturesUnordered<_> = (0..nodes.len()).map(ask).collect();
+        let mut inspection = Inspection::new(nodes, &names, longest);
+        (0..nodes.len()).for_each(|node| inspection.add(node, true));
+        let mut unanswered: BTreeSet<_> = (0..nodes.len()).collect();
+        let mut asked_for_notes = unanswered.clone();
         let (mut answers, mut failed) = (Vec::new(), Vec::new());
         let seen = |answers: &[Vec<KeyState>], silent| {
             let of =
                 |name| seen_by_most(answers.iter().filter_map(|states| states.get(name)), silent, quorum);
             (0..names.iter().len()).map(of).collect::<Vec<_>>()
         };
-        while let Some((node, answer)) = asked.next().await {
+        while let Some((node, answer)) = inspection.next().await {
             match answer {
+                // The Redis user may not be allowed to read notes, so ask again without them.
+                Err(error) if error.kind() == BackendErrorKind::Rejected && asked_for_notes.remove(&node) => {
+                    inspection.add(node, false);
+                    continue;
+                }
                 Ok(states) => answers.push(states),
                 Err(error) => failed.push(nodes.get(node).reply(NodeOutcome::Failed(error))),
             }
+            unanswered.remove(&node);
             let states = seen(&answers, nodes.len() - answers.len());
             // Those that have not answered change nothing.
             if answers.len() >= quorum && states == seen(&answers, 0) {
@@ -90,6 +85,8 @@ impl Redlock {
         if answers.len() >= quorum {
             return Ok(seen(&answers, nodes.len() - answers.len()));
         }
+        let timed_out = |node| nodes.get(node).reply(NodeOutcome::Failed(BackendError::timed_out(longest)));
+        failed.extend(unanswered.into_iter().map(timed_out));
         let is_rejected = |outcome: &NodeOutcome| outcome.vote() == Some(Vote::Rejected);
         let rejections = failed.iter().filter(|reply| is_rejected(&reply.outcome)).count();
         let reason =

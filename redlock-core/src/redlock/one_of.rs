@@ -16,11 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::{
-    StreamExt as _,
-    future::{Either, select},
-    stream::FuturesUnordered,
-};
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
@@ -31,6 +27,7 @@ use crate::{
     queue::{Finding, GRACE, Ticket, reservations::Reservation},
     redlock::acquire::acquire,
     resources::Resources,
+    round::inspection::Inspection,
     rules::{quorum::quorum, rivals::Rivals},
     terms::Terms,
     waiting::{Waiting, attempts::Attempts, reports::Reports},
@@ -104,7 +101,7 @@ struct Search<'a> {
 }
 
 /// The result of inspecting all names.
-struct Inspection {
+struct FreeNames {
     /// The names that may be free, with the most promising name last.
     free: Vec<Resources>,
     /// Whether a quorum of the nodes replied. If not, only attempts can show whether the names are held.
@@ -155,17 +152,17 @@ impl<'a> Search<'a> {
 
     /// Tries one promising name, and then every other name that may be free.
     async fn run(&mut self, mut first: Option<Candidate<'a>>, ticket: &mut Ticket) -> Result<Lock, Error> {
-        let mut inspection = None;
+        let mut inspected = None;
         if first.is_none() && ticket.is_queued() {
             first = self.take_listed_name(ticket);
         }
         if first.is_none() && ticket.is_queued() {
             match self.inspect().await {
-                Inspection { free, is_reliable: true } => {
+                FreeNames { free, is_reliable: true } => {
                     ticket.free_names(|listed| *listed = free);
                     first = Some(self.take_listed_name(ticket).ok_or_else(|| self.held())?);
                 }
-                unreliable => inspection = Some(unreliable),
+                unreliable => inspected = Some(unreliable),
             }
         }
         let (mut lost, mut tried) = (None, None);
@@ -179,8 +176,8 @@ impl<'a> Search<'a> {
             ticket.free_names(Vec::clear);
         }
         if lost.is_none() || self.may_continue() {
-            let Inspection { free, is_reliable } = match inspection {
-                Some(inspection) => inspection,
+            let FreeNames { free, is_reliable } = match inspected {
+                Some(inspected) => inspected,
                 None => self.inspect().await,
             };
             for name in free.into_iter().rev().filter(|name| Some(name) != tried.as_ref()) {
@@ -249,16 +246,15 @@ impl<'a> Search<'a> {
 
     /// Asks the nodes which names are free, and waits for the first quorum of replies. Names that are equally
     /// promising are in random order, so that different processes try different names.
-    async fn inspect(&self) -> Inspection {
+    async fn inspect(&self) -> FreeNames {
         let (nodes, names, quorum) =
             (&self.manager.nodes, &self.terms.resources, quorum(self.manager.nodes.len()));
         let timeout = self.left().map_or(self.node_timeout, |left| left.min(self.node_timeout));
-        let inspect = |node| nodes.get(node).inspect(names, false, timeout);
-        let mut inspected: FuturesUnordered<_> = (0..nodes.len()).map(inspect).collect();
-        let mut times_up = nodes.runtime().sleep(timeout);
+        let mut inspection = Inspection::new(nodes, names, timeout);
+        (0..nodes.len()).for_each(|node| inspection.add(node, false));
         let (mut held, mut replied) = (vec![0; names.iter().len()], 0);
         while replied < quorum
-            && let Either::Left((Some(states), _)) = select(inspected.next(), &mut times_up).await
+            && let Some((_, states)) = inspection.next().await
         {
             let states = states.unwrap_or_default();
             replied += usize::from(!states.is_empty());
@@ -269,7 +265,7 @@ impl<'a> Search<'a> {
         let mut free: Vec<_> = held.into_iter().zip(names).filter(|(held, _)| *held < quorum).collect();
         nodes.with_entropy(|rng| free.shuffle(rng));
         free.sort_by_key(|(held, _)| Reverse(*held));
-        Inspection {
+        FreeNames {
             free: free.into_iter().map(|(_, name)| name.into()).collect(),
             is_reliable: replied >= quorum,
         }

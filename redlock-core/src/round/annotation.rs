@@ -2,12 +2,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{
-    StreamExt as _,
-    future::{Either, select},
-    stream::FuturesUnordered,
-};
-
 use crate::{
     backend::{
         inspect::{Holder, KeyState},
@@ -18,7 +12,7 @@ use crate::{
         reply::{NodeOutcome, NodeReply},
     },
     resources::Resources,
-    round::{best_effort, claim::Claim, nodes::Nodes},
+    round::{best_effort, claim::Claim, inspection::Inspection, nodes::Nodes},
     rules::quorum::quorum,
     runtime::BoxFuture,
 };
@@ -65,12 +59,11 @@ pub(crate) async fn why_refused(
     timeout: Duration,
 ) -> Refusal {
     let refused = replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
-    let inspect = |reply: &NodeReply| nodes.get(reply.node).inspect(resources, notes, timeout);
-    let mut inspected: FuturesUnordered<_> = refused.map(inspect).collect();
-    let mut times_up = nodes.runtime().sleep(timeout);
+    let mut inspection = Inspection::new(nodes, resources, timeout);
+    refused.for_each(|reply| inspection.add(reply.node, notes));
     let (mut refusal, mut endless) = (Refusal::default(), Vec::new());
     while refusal.holder.is_none()
-        && let Either::Left((Some(states), _)) = select(inspected.next(), &mut times_up).await
+        && let Some((_, states)) = inspection.next().await
     {
         let states = states.unwrap_or_default();
         let never_expires = |state: &KeyState| matches!(state, KeyState::Held { remaining: None, .. });

@@ -1,6 +1,6 @@
 //! Retrying a node's pending releases, in the background.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::poll_fn, slice, sync::Arc, time::Duration};
 
 use crate::{
     backend::BackendErrorKind,
@@ -9,8 +9,9 @@ use crate::{
         claim::Claim,
         cleanup::{PendingRelease, Queue},
         node::Node,
-        request::release_again,
+        request::{Action, Request, Sent},
     },
+    runtime::within,
 };
 
 /// Schedules another release of the claim's keys on a node.
@@ -82,6 +83,15 @@ impl Drop for Reaper {
     fn drop(&mut self) {
         with_queue(&self.node, |queue| queue.end(self.shift));
     }
+}
+
+/// Releases the claim's keys on a node once more.
+async fn release_again(node: &Arc<Node>, claim: &Arc<Claim>) -> NodeOutcome {
+    let timeout = node.settings.timeout(claim.ledger.ttl());
+    let request = Request { claim: claim.clone(), action: Action::ReleaseAgain, timeout };
+    let mut sent = Sent::new(node, slice::from_ref(node), &request);
+    let finished = within(&*node.settings.runtime, timeout, poll_fn(|cx| sent.poll(cx))).await;
+    finished.unwrap_or_else(|| sent.cut_off()).reply.outcome
 }
 
 /// Reads or changes a node's queue.

@@ -1,11 +1,9 @@
 //! The request of a round to one node: what is asked, and what the ledger learns of it.
 
 use std::{
-    future::poll_fn,
     num::NonZeroU64,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::Pin,
-    slice,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
@@ -20,10 +18,8 @@ use crate::{
     round::{
         claim::Claim,
         node::{Asked, Node},
-        reaper::schedule_release,
     },
     rules::{quorum::quorum, validity::Ttl},
-    runtime::within,
     telemetry::{Moment, Verb},
 };
 
@@ -202,6 +198,13 @@ pub(crate) struct Sent<'a> {
     begun: Option<Begun<'a>>,
 }
 
+/// The result of a request to one node.
+pub(crate) struct Finished {
+    pub(crate) reply: NodeReply,
+    /// Whether unwanted keys may remain on the node, so that the caller has to schedule another release.
+    pub(crate) needs_release: bool,
+}
+
 struct Begun<'a> {
     call: Option<InFlight<'a>>,
     /// Why it was sent once more, if it was.
@@ -217,12 +220,12 @@ impl<'a> Sent<'a> {
 
     /// The first poll calls the backend. One that panics has failed, like one without a reply, because its
     /// panic must not end a round halfway.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<NodeReply> {
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Finished> {
         let Self { node, nodes, request, begun } = self;
         if begun.is_none()
             && let Err(outcome) = request.begin(node, nodes)
         {
-            return Poll::Ready(node.reply(outcome));
+            return Poll::Ready(Finished { reply: node.reply(outcome), needs_release: false });
         }
         let begun = begun.get_or_insert_with(|| Begun {
             call: None,
@@ -253,25 +256,24 @@ impl<'a> Sent<'a> {
             (NodeOutcome::NotHeld, Some(error)) if !error.is_unsent() => reply = node.failed(error),
             _ => {}
         }
-        self.end(&mut reply.outcome);
-        Poll::Ready(reply)
+        Poll::Ready(self.finish(reply))
     }
 
     /// Ends a request that has used up its timeout.
-    pub(crate) fn cut_off(&mut self) -> NodeReply {
+    pub(crate) fn cut_off(&mut self) -> Finished {
         let cut = catch_unwind(AssertUnwindSafe(|| {
             if let Some(begun) = &mut self.begun {
                 begun.call = None;
             }
             self.node.backend.timed_out(self.request.timeout)
         }));
-        let mut reply = self.node.failed(cut.unwrap_or_else(|panic| BackendError::panicked(&*panic)));
-        self.end(&mut reply.outcome);
-        reply
+        self.finish(self.node.failed(cut.unwrap_or_else(|panic| BackendError::panicked(&*panic))))
     }
 
-    fn end(&self, outcome: &mut NodeOutcome) {
+    /// Records the reply in the node's health, in the telemetry and in the ledger.
+    fn finish(&self, mut reply: NodeReply) -> Finished {
         let Self { node, request, begun, .. } = self;
+        let outcome = &mut reply.outcome;
         if let NodeOutcome::Failed(error) = outcome {
             request.redact(error);
         }
@@ -281,9 +283,8 @@ impl<'a> Sent<'a> {
                 ((node.position, request.verb(), &request.claim.token), Moment::now(&*node.settings.runtime));
             node.telemetry.answered(asked, [begun.start, now], outcome, informative);
         }
-        if request.end(node.position, outcome) {
-            schedule_release(node, &request.claim);
-        }
+        let needs_release = request.end(node.position, outcome);
+        Finished { reply, needs_release }
     }
 }
 
@@ -318,13 +319,4 @@ impl InFlight<'_> {
         };
         Poll::Ready(NodeReply { fence, holder, ..node.reply(outcome.unwrap_or_else(NodeOutcome::Failed)) })
     }
-}
-
-/// Releases the claim's keys on a node once more.
-pub(crate) async fn release_again(node: &Arc<Node>, claim: &Arc<Claim>) -> NodeOutcome {
-    let timeout = node.settings.timeout(claim.ledger.ttl());
-    let request = Request { claim: claim.clone(), action: Action::ReleaseAgain, timeout };
-    let mut sent = Sent::new(node, slice::from_ref(node), &request);
-    let reply = within(&*node.settings.runtime, timeout, poll_fn(|cx| sent.poll(cx))).await;
-    reply.unwrap_or_else(|| sent.cut_off()).outcome
 }

@@ -1,4 +1,7 @@
-//! The modules of the core, each a file with its folder, import each other in one direction.
+//! Checks that the modules of each published crate import each other in one direction only.
+//!
+//! The tests read the source files, and take each `crate::` path as an import. A top-level module includes the
+//! submodules in its directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,26 +12,26 @@ use std::{
 type Imports = BTreeMap<String, BTreeSet<String>>;
 
 #[test]
-fn no_module_of_the_core_imports_one_that_imports_it() {
-    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("../redlock-core/src");
-    let mut imports = Imports::new();
-    for file in sources(&src) {
-        let module = module(file.strip_prefix(&src).unwrap());
-        // The suite is a user of the API, by its paths.
-        if module != "lib" && module != "conformance" {
-            imports.entry(module).or_default().extend(imported(&fs::read_to_string(&file).unwrap()));
-        }
+fn modules_of_each_crate_have_no_import_cycles() {
+    for name in ["redlock-core", "redlock-redis-rs", "redlock-fred", "redlock-cli"] {
+        let imports = imports_of(name);
+        assert!(imports.values().flatten().any(|module| imports.contains_key(module)), "{name}: {imports:?}");
+        assert_eq!(circular(imports), [] as [&str; 0], "these modules of {name} import each other");
     }
-    assert!(imports["lock"].contains("round") && imports["round"].contains("rules"), "{imports:?}");
-    for leaf in ["memory", "redis"] {
-        let mut importing = imports.iter().filter(|(module, of)| *module != leaf && of.contains(leaf));
-        assert_eq!(importing.next(), None, "the logic knows no store");
-    }
-    assert_eq!(circular(imports), [] as [&str; 0], "these import each other");
 }
 
 #[test]
-fn a_cycle_of_modules_is_detected() {
+fn locking_logic_does_not_import_a_backend() {
+    let imports = imports_of("redlock-core");
+    assert!(imports["lock"].contains("round") && imports["round"].contains("rules"), "{imports:?}");
+    for backend in ["memory", "redis"] {
+        let mut importing = imports.iter().filter(|(module, of)| *module != backend && of.contains(backend));
+        assert_eq!(importing.next(), None, "this module imports `{backend}`");
+    }
+}
+
+#[test]
+fn import_cycle_is_detected() {
     let text = "use crate::{\n    a::{A, B},\n    b::C,\n};\nfn f() {\n    crate::c::d();\n}\n// use crate::e::E;\n#[cfg(test)]\nmod tests {\n    use crate::f::F;\n}\n";
     assert_eq!(imported(text), ["a", "b", "c"].map(ToOwned::to_owned).into());
     let imports = [("a", "b"), ("b", "c"), ("c", "b"), ("d", "c")];
@@ -36,7 +39,21 @@ fn a_cycle_of_modules_is_detected() {
     assert_eq!(circular(imports.into()), ["b", "c"]);
 }
 
-/// The modules on a cycle, or between two cycles.
+/// Returns the modules that each top-level module of a crate imports.
+fn imports_of(name: &str) -> Imports {
+    let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name).join("src");
+    let mut imports = Imports::new();
+    for file in sources(&src) {
+        let module = module(file.strip_prefix(&src).unwrap());
+        // The conformance suite uses the public API, like a separate crate.
+        if module != "lib" && module != "conformance" {
+            imports.entry(module).or_default().extend(imported(&fs::read_to_string(&file).unwrap()));
+        }
+    }
+    imports
+}
+
+/// Returns the modules that are part of a cycle, or that lie between two cycles.
 fn circular(mut imports: Imports) -> Vec<String> {
     // A module is on no cycle if no remaining module imports it, or if it imports none of them.
     loop {
@@ -53,7 +70,7 @@ fn circular(mut imports: Imports) -> Vec<String> {
     }
 }
 
-/// The modules that a file names with `crate::`, outside of its tests and comments.
+/// Returns the modules that a file names after `crate::`, outside its tests and comments.
 fn imported(text: &str) -> BTreeSet<String> {
     let code: Vec<&str> = text
         .lines()
@@ -88,12 +105,10 @@ fn imported(text: &str) -> BTreeSet<String> {
     found
 }
 
-/// The module that a path begins with.
+/// Returns the first segment of a path, unless that segment is the name of a type.
 fn first_name(path: &str) -> Option<String> {
-    let name = path.trim_start().split("::").next()?;
-    let is_module =
-        path.contains("::") && name.chars().all(|letter| letter.is_ascii_lowercase() || letter == '_');
-    is_module.then(|| name.to_owned())
+    let name = path.trim_start().split(|letter: char| !letter.is_alphanumeric() && letter != '_').next()?;
+    name.starts_with(|letter: char| letter.is_ascii_lowercase()).then(|| name.to_owned())
 }
 
 fn module(path: &Path) -> String {
@@ -101,9 +116,9 @@ fn module(path: &Path) -> String {
     first.trim_end_matches(".rs").to_owned()
 }
 
-fn sources(folder: &Path) -> Vec<PathBuf> {
+fn sources(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(sources(&path));
