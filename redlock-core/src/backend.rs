@@ -10,7 +10,7 @@ use crate::{
         server::ServerInfo,
         watch::Watch,
     },
-    text::{all_of, panic_text, with_sources},
+    formatting::{all_of, panic_text, with_sources},
     token::Token,
 };
 

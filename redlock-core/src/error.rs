@@ -3,8 +3,8 @@
 use std::{fmt, time::Instant};
 
 use crate::{
-    backend::inspect::Holder, error::reply::NodeReply, invalid::InvalidRequest, resources::Resources,
-    rules::quorum::LossReason, text::Excerpt,
+    backend::inspect::Holder, error::reply::NodeReply, formatting::Excerpt, resources::Resources,
+    rules::quorum::LossReason, validation_error::InvalidRequest,
 };
 
 pub(crate) mod reply;

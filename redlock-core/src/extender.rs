@@ -313,7 +313,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        rules::validity::{Drift, Ttl},
+        rules::drift::{Drift, Ttl},
         runtime::TokioRuntime,
     };
 

@@ -16,12 +16,13 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod acquire_params;
 mod backend;
 #[cfg(feature = "conformance")]
 pub mod conformance;
 mod error;
 mod extender;
-mod invalid;
+mod formatting;
 mod lock;
 mod manager;
 mod memory;
@@ -34,9 +35,8 @@ mod rules;
 mod runtime;
 mod settings;
 mod telemetry;
-mod terms;
-mod text;
 mod token;
+mod validation_error;
 mod waiting;
 
 pub use async_trait::async_trait;
@@ -53,7 +53,6 @@ pub use self::{
         Error, LossCause, RoundReport,
         reply::{NodeOutcome, NodeReply},
     },
-    invalid::{ConfigError, InvalidRequest},
     lock::{Lock, LockParts, UnlockOutcome, keep_alive::KeepAlive, lease::Lease},
     memory::{FencedRegister, MemoryBackend, StaleFence},
     redlock::{
@@ -64,9 +63,10 @@ pub use self::{
         using::{Using, UsingFuture},
     },
     resources::Resources,
-    rules::validity::MAX_TTL,
+    rules::drift::MAX_TTL,
     runtime::{BoxFuture, PerRuntime, Runtime},
     token::{InvalidToken, Token},
+    validation_error::{ConfigError, InvalidRequest},
 };
 
 /// The types that you need to write a backend: the [`LockBackend`] trait, its requests and its replies.

@@ -18,8 +18,8 @@ use crate::{
     queue::Ticket,
     resources::Resources,
     round::{WonRound, annotation, held, nodes::Nodes},
-    rules::validity::Ttl,
-    runtime::rarely,
+    rules::drift::Ttl,
+    runtime::box_cold,
     telemetry::{Call, Kind, Loss, Outcome},
     token::Token,
 };
@@ -658,7 +658,7 @@ async fn release(state: &LeaseState, min: Option<Instant>) -> Result<UnlockOutco
     let release = || async {
         if let Some(remaining) = state.keep_until(min) {
             let start = nodes.now();
-            if nodes.can_shorten() && !rarely(held::shorten(nodes, claim, remaining)).await {
+            if nodes.can_shorten() && !box_cold(held::shorten(nodes, claim, remaining)).await {
                 state.report_lost(Loss::Gone);
                 // The keys on the remaining minority protect nothing, and would only hinder other clients.
                 drop(nodes.release_all(claim));
@@ -671,7 +671,7 @@ async fn release(state: &LeaseState, min: Option<Instant>) -> Result<UnlockOutco
         // The removal is sent right behind the release, which does not wait for it.
         let released = state.take_ticket().pass_on_behind(held::release(nodes, claim));
         let released = match claim.note {
-            Some(_) => rarely(join(released, annotation::remove(nodes, claim))).await.0,
+            Some(_) => box_cold(join(released, annotation::remove(nodes, claim))).await.0,
             None => released.await,
         };
         match released {

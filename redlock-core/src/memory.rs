@@ -15,7 +15,7 @@ use crate::{
         watch::Watch,
     },
     resources::Resources,
-    rules::validity::MAX_TTL,
+    rules::drift::MAX_TTL,
     runtime::Runtime,
     token::SHARED,
 };

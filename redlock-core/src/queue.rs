@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{error::LostRound, resources::Resources, rules::rivals::Rivals};
+use crate::{error::LostRound, resources::Resources, rules::backoff::Rivals};
 
 pub(crate) mod reservations;
 

@@ -5,20 +5,20 @@ use std::{fmt, future::Future, sync::Arc, time::Duration};
 use crate::{
     backend::note::Note,
     error::{Error, LossCause, LostRound},
-    invalid::InvalidRequest,
     lock::{Lock, LockParts, UnlockOutcome, hold::HoldLimits, lease::Lease},
     manager::Manager,
     redlock::{request::LockRequest, using::Using},
     resources::Resources,
     round::{claim::Claim, takeover::Takeover},
-    rules::{fence::MAX_FENCE, retry::RetryPolicy, validity::MAX_TTL},
+    rules::{drift::MAX_TTL, fence::MAX_FENCE, retry::RetryPolicy},
     telemetry::{Call, Kind, Outcome},
+    validation_error::InvalidRequest,
 };
 
 pub(crate) mod acquire;
 pub(crate) mod builder;
 pub(crate) mod inspect;
-pub(crate) mod one_of;
+pub(crate) mod lock_any;
 pub(crate) mod request;
 pub(crate) mod semaphore;
 pub(crate) mod using;

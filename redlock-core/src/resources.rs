@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, fmt, iter::Map, slice, sync::Arc};
 
-use crate::{invalid::InvalidRequest, text::Excerpt};
+use crate::{formatting::Excerpt, validation_error::InvalidRequest};
 
 /// The names of the resources that one lock covers, in the order in which you gave them.
 ///

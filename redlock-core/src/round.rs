@@ -10,7 +10,7 @@ use crate::{
     error::{LostRound, reply::NodeReply},
     round::{claim::Claim, fan_out::FanOut, fencing::Fence, nodes::Nodes, votes::Votes},
     rules::quorum::Patience,
-    runtime::rarely,
+    runtime::box_cold,
     telemetry::Verb,
     token::Token,
 };
@@ -92,7 +92,7 @@ impl AcquireRound {
     pub(crate) async fn has_majority_before(&mut self, valid_until: Instant) -> bool {
         let mut is_granted = self.is_granted(valid_until).await;
         if is_granted && self.fence == Fence::Wanted {
-            rarely(self.make_fence(valid_until)).await;
+            box_cold(self.make_fence(valid_until)).await;
             // When that has failed, the replies to the raise show why.
             is_granted = self.is_granted(valid_until).await && self.fence != Fence::Failed;
         }

@@ -6,13 +6,13 @@ use std::{
 };
 
 use crate::{
-    invalid::InvalidRequest,
     rules::{
         admission::Admission,
+        drift::{Drift, Ttl},
         fence::Fencing,
-        validity::{Drift, Ttl},
     },
     runtime::{BoxFuture, Runtime},
+    validation_error::InvalidRequest,
 };
 
 /// The settings of a lock manager that its nodes share.

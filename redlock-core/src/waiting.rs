@@ -13,27 +13,27 @@ use futures_util::{
 };
 
 use crate::{
+    acquire_params::Terms,
     backend::inspect::HolderPrefix,
     error::{Error, LostRound, Refusal, reply::NodeOutcome},
     manager::Manager,
     queue::{Finding, GRACE, Ticket, View},
     round::{Bounds, Rollback, annotation::why_refused, best_effort::hold_back, nodes::Nodes},
     rules::{
+        backoff::{Holder, Rivals},
         quorum::LossReason,
-        rivals::{Holder, Rivals},
     },
-    runtime::{rarely, within},
+    runtime::{box_cold, within},
     settings::MIN_TIMEOUT,
-    terms::Terms,
     token::Token,
     waiting::{
         attempts::{Attempts, Next, Pause},
-        reports::Reports,
+        release_watch::Reports,
     },
 };
 
 pub(crate) mod attempts;
-pub(crate) mod reports;
+pub(crate) mod release_watch;
 mod split_vote;
 
 /// The waits of one call.
@@ -84,7 +84,7 @@ impl<'a> Waiting<'a> {
     async fn wait_in_queue(&mut self) -> Result<(), Error> {
         let is_behind = self.ticket.join(self.begun, self.attempts.node_timeout);
         if is_behind && self.has_delay() {
-            rarely(self.wait(pending())).await?;
+            box_cold(self.wait(pending())).await?;
         }
         Ok(())
     }
@@ -94,7 +94,7 @@ impl<'a> Waiting<'a> {
     async fn wait_for_own_release(&mut self) {
         if self.ticket.follow_release(self.begun) {
             let ticket = self.ticket.take();
-            rarely(self.briefly(self.attempts.node_timeout, ticket.turn())).await;
+            box_cold(self.briefly(self.attempts.node_timeout, ticket.turn())).await;
         }
     }
 
@@ -106,9 +106,9 @@ impl<'a> Waiting<'a> {
         if !delay.is_zero() {
             if rivals.are_likely() && self.has_delay() {
                 let reports = Reports::new(self.nodes, &self.terms.resources, self.terms.fenced);
-                rarely(self.wait(reports.let_others_go_first(delay, &mut rivals).map(|()| true))).await?;
+                box_cold(self.wait(reports.let_others_go_first(delay, &mut rivals).map(|()| true))).await?;
             } else {
-                rarely(self.briefly(delay, pending())).await;
+                box_cold(self.briefly(delay, pending())).await;
             }
         }
         self.rivals = rivals;

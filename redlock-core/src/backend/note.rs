@@ -2,7 +2,7 @@
 
 use std::{env, fmt, process, sync::Arc};
 
-use crate::text::printable;
+use crate::formatting::printable;
 
 /// A short text that tells other clients and operators who holds a lock.
 ///

@@ -4,8 +4,8 @@ use std::{fmt, num::NonZeroU64, sync::Arc};
 
 use crate::{
     backend::{AcquireReply, BackendError, BackendErrorKind, ReleaseReply, inspect::HolderPrefix},
+    formatting::{Excerpt, with_sources},
     rules::quorum::Vote,
-    text::{Excerpt, with_sources},
 };
 
 /// One server's reply to an attempt to acquire, extend or release a lock.

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    invalid::InvalidRequest,
-    rules::validity::{MAX_TTL, Ttl},
+    rules::drift::{MAX_TTL, Ttl},
     settings::Settings,
+    validation_error::InvalidRequest,
 };
 
 /// The bounds of one request, or what is left of them at a hand-over.
@@ -83,7 +83,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        rules::{admission::Admission, validity::Drift},
+        rules::{admission::Admission, drift::Drift},
         runtime::{Runtime as _, tests::IdleRuntime},
     };
 

@@ -19,7 +19,7 @@ use crate::{
     queue::Ticket,
     resources::Resources,
     round::{annotation, claim::Claim, held, nodes::Nodes},
-    rules::validity::Ttl,
+    rules::drift::Ttl,
     telemetry::{Call, Kind, LockTelemetry, Loss, Outcome},
 };
 
@@ -513,7 +513,7 @@ impl LeaseState {
 mod tests {
     use super::*;
     use crate::{
-        memory::MemoryBackend, queue::Waiters, rules::validity::Drift, runtime::tests::IdleRuntime,
+        memory::MemoryBackend, queue::Waiters, rules::drift::Drift, runtime::tests::IdleRuntime,
         settings::Settings, token::entropy::Entropy,
     };
 

@@ -23,7 +23,7 @@ use crate::{
         server::{ServerInfo, ServerRole},
     },
     resources::Resources,
-    rules::{fence, validity::MAX_TTL},
+    rules::{drift::MAX_TTL, fence},
     runtime::Runtime,
     token::{SHARED, Token},
 };

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     backend::BackendError,
     resources::Resources,
-    runtime::{rarely, within},
+    runtime::{box_cold, within},
 };
 
 /// One request to one server.
@@ -57,12 +57,12 @@ impl<'a, C: ClientConnection> Call<'a, C> {
             }
         };
         if let Some(keys) = self.needs_probe() {
-            return rarely(self.with_probe(keys, request)).await;
+            return box_cold(self.with_probe(keys, request)).await;
         }
         let reply = request.await.map_err(|error| self.explain(error))?;
         // The link may have reconnected in the meantime, and the new connection may lead to another server.
         match self.needs_probe() {
-            Some(keys) => rarely(self.with_probe(keys, ready(Ok(reply)))).await,
+            Some(keys) => box_cold(self.with_probe(keys, ready(Ok(reply)))).await,
             None => Ok(reply),
         }
     }

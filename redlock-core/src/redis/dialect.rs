@@ -10,7 +10,7 @@ use super::{
 use crate::{
     backend::{Acquire, AcquireReply, BackendError, Release, ReleaseReply},
     resources::Resources,
-    runtime::rarely,
+    runtime::box_cold,
 };
 
 /// Chooses between Lua scripts and native commands for acquiring and releasing locks on one server.
@@ -81,7 +81,7 @@ impl Dialect {
             Err(error) => return Err(error),
         };
         // Switch to native commands only if the user may also release a lock without a script.
-        let removal = if is_native { None } else { rarely(find_removal(request.resources, &send)).await? };
+        let removal = if is_native { None } else { box_cold(find_removal(request.resources, &send)).await? };
         *self.removal() = removal;
         Err(if removal.is_some() { not_executed(&denial) } else { in_every_form(&denial) })
     }
@@ -106,7 +106,7 @@ impl Dialect {
         for removal in
             [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != known)
         {
-            match rarely(send(Command::release_by(request, removal))).await {
+            match box_cold(send(Command::release_by(request, removal))).await {
                 Err(error) if is_denied(removal, &error) => {}
                 reply => {
                     let reply = reply?;

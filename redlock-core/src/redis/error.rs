@@ -2,7 +2,7 @@
 
 use crate::{
     backend::{BackendError, BackendErrorKind},
-    text::in_one_line,
+    formatting::in_one_line,
 };
 
 /// An error reply from a server, classified so that a backend knows how to react.

@@ -23,7 +23,7 @@ use super::{
 use crate::{
     backend::{BackendError, BackendErrorKind, server::ServerInfo},
     resources::Resources,
-    runtime::rarely,
+    runtime::box_cold,
 };
 
 /// Each connection has one of its own, as the next may lead to another server, or to this one after a
@@ -231,7 +231,7 @@ impl KnownServer {
         let (request, before) = (pin!(request), present());
         let asks = self.known().takes_turn();
         let reply = if asks {
-            let (reply, told) = rarely(join(request, ask())).await;
+            let (reply, told) = box_cold(join(request, ask())).await;
             if reply.is_ok() || told.is_ok() {
                 self.known().learn(told);
             }
@@ -245,7 +245,7 @@ impl KnownServer {
         // Another request may be probing the server already, but its caller may have stopped polling it.
         // Waiting for that probe could stall this request, so it sends its own.
         if !was_asked && server.known().is_due() {
-            let told = rarely(ask()).await;
+            let told = box_cold(ask()).await;
             server.known().learn(told);
         }
         Ok(reply)

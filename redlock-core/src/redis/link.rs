@@ -26,8 +26,8 @@ use super::{
 };
 use crate::{
     backend::{BackendError, BackendErrorKind},
+    formatting::panic_text,
     runtime::{BoxFuture, Runtime, within},
-    text::panic_text,
 };
 
 /// A client library's connection, which a [`Node`](super::Node) uses to send commands.

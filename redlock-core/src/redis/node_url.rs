@@ -1,6 +1,6 @@
 //! The rules for a node's URL: the public module `node_url`.
 
-use crate::text::debug_as_display;
+use crate::formatting::debug_as_display;
 
 /// Checks that a server's URL is valid and contains nothing that the client library would ignore.
 ///

@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
+    acquire_params::Terms,
     error::{Error, LostRound},
     lock::Lock,
     manager::Manager,
     round::{AcquireRound, Bounds, Rollback, WonRound, nodes::Nodes},
-    runtime::rarely,
-    terms::Terms,
+    runtime::box_cold,
     waiting::Waiting,
 };
 
@@ -28,7 +28,7 @@ pub(crate) async fn acquire(manager: &Manager, terms: &Terms) -> Result<Lock, Er
                 waiting.hold_readers_back(Duration::ZERO).await;
                 return Ok(lock.after(waiting.attempts.made - 1).annotated().await);
             }
-            Err((rollback, lost)) => rarely(waiting.until_next(rollback, lost)).await?,
+            Err((rollback, lost)) => box_cold(waiting.until_next(rollback, lost)).await?,
         }
     }
 }

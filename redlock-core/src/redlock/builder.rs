@@ -11,20 +11,20 @@ use std::{
 
 use crate::{
     backend::{LockBackend, note::Note},
-    invalid::{ConfigError, InvalidRequest},
+    formatting::panic_text,
     manager::Manager,
     redlock::Redlock,
     round::nodes::Nodes,
     rules::{
         admission::Admission,
+        drift::{Drift, Ttl},
         fence::Fencing,
         retry::{Delay, RetryPolicy},
-        validity::{Drift, Ttl},
     },
     runtime::Runtime,
     settings::Settings,
-    text::panic_text,
     token::entropy::Entropy,
+    validation_error::{ConfigError, InvalidRequest},
 };
 
 /// Configures and creates a [`Redlock`] lock manager.

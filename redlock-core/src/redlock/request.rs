@@ -5,16 +5,16 @@ use std::{fmt, future::IntoFuture, sync::Arc, time::Duration};
 use futures_util::future::BoxFuture;
 
 use crate::{
+    acquire_params::{Options, Terms},
     backend::note::Note,
     error::Error,
     lock::{Lock, hold::HoldLimits},
     manager::Manager,
-    redlock::{acquire::acquire, one_of::acquire_one_of},
+    redlock::{acquire::acquire, lock_any::acquire_one_of},
     resources::Resources,
     rules::retry::{Delay, RetryPolicy},
-    runtime::rarely,
+    runtime::box_cold,
     telemetry::{Call, Kind, Outcome},
-    terms::{Options, Terms},
 };
 
 /// A request for a lock, which you can configure before you await it.
@@ -499,7 +499,7 @@ impl LockRequest {
         let acquire = || async {
             let terms = Terms::new(nodes, resources, *ttl, options)?;
             if options.one_of && resources.iter().len() > 1 {
-                rarely(acquire_one_of(manager, &terms)).await
+                box_cold(acquire_one_of(manager, &terms)).await
             } else {
                 acquire(manager, &terms).await
             }

@@ -3,12 +3,12 @@
 use std::{future::Future, time::Duration};
 
 use crate::{
+    acquire_params::MAX_PERMITS,
     backend::inspect::KeyState,
     error::Error,
     lock::lease::Lease,
     redlock::{Redlock, request::LockRequest, using::Using},
     resources::Resources,
-    terms::MAX_PERMITS,
 };
 
 /// A distributed semaphore, which limits how many clients can work at the same time.

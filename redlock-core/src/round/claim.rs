@@ -1,7 +1,7 @@
 //! What one round claims.
 
 use crate::{
-    backend::note::Note, resources::Resources, round::ledger::Ledger, rules::validity::Ttl, token::Token,
+    backend::note::Note, resources::Resources, round::ledger::Ledger, rules::drift::Ttl, token::Token,
 };
 
 /// Resources, the token of the one round that claims them, and the state of its keys on the nodes.

@@ -181,7 +181,7 @@ const MAX_ABSENCE: Duration = Duration::from_secs(3);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::validity::{Drift, Ttl};
+    use crate::rules::drift::{Drift, Ttl};
 
     #[allow(clippy::disallowed_methods)]
     fn pending_releases() -> impl Iterator<Item = PendingRelease> {

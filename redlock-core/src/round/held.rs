@@ -9,7 +9,7 @@ use std::{
 use crate::{
     error::{LostRound, reply::NodeReply},
     round::{annotation, claim::Claim, nodes::Nodes, votes::Votes},
-    rules::{quorum::Patience, validity::Ttl},
+    rules::{drift::Ttl, quorum::Patience},
     telemetry::Verb,
 };
 

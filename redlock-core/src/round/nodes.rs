@@ -16,7 +16,7 @@ use rand::RngExt as _;
 use crate::{
     backend::{LockBackend, note::Note},
     extender::Extender,
-    invalid::InvalidRequest,
+    formatting::Excerpt,
     resources::Resources,
     round::{
         claim::Claim,
@@ -26,17 +26,17 @@ use crate::{
     },
     rules::{
         admission::Admission,
+        drift::{Drift, Ttl},
         quorum::quorum,
-        validity::{Drift, Ttl},
     },
     runtime::{PerRuntime, Runtime},
     settings::Settings,
     telemetry::Telemetry,
-    text::Excerpt,
     token::{
         Token,
         entropy::{Draw, Entropy},
     },
+    validation_error::InvalidRequest,
 };
 
 /// Everything that the locks of one manager share.

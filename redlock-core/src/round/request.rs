@@ -19,7 +19,7 @@ use crate::{
         claim::Claim,
         node::{Asked, Node},
     },
-    rules::{quorum::quorum, validity::Ttl},
+    rules::{drift::Ttl, quorum::quorum},
     telemetry::{Moment, Verb},
 };
 

@@ -10,7 +10,7 @@ use crate::{
     backend::note::Note,
     error::{Error, LossCause},
     round::{AcquireRound, Bounds, WonRound, claim::Claim, fencing::Fence, nodes::Nodes, votes::Votes},
-    rules::{quorum::Patience, validity::Ttl},
+    rules::{drift::Ttl, quorum::Patience},
     telemetry::Verb,
 };
 

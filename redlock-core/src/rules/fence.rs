@@ -10,12 +10,12 @@
 use std::{num::NonZeroU64, time::Duration};
 
 use crate::{
-    invalid::ConfigError,
-    rules::{quorum, validity::MAX_TTL},
+    rules::{drift::MAX_TTL, quorum},
+    validation_error::ConfigError,
 };
 
 #[cfg(test)]
-mod model;
+mod model_tests;
 
 /// The highest number of a counter: the highest up to which a double, the number of the servers' scripts,
 /// has all integers.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::rules::validity::{Drift, Ttl};
+use crate::rules::drift::{Drift, Ttl};
 
 /// How one lock is kept alive. Its moments count from the last success, not from the remaining validity: a
 /// third of the rest, again and again, would approach the deadline without ever reaching it.

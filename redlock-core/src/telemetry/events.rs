@@ -24,9 +24,9 @@ use super::{
 };
 use crate::{
     backend::{BackendError, server::ServerRisk},
+    formatting::with_sources,
     resources::Resources,
     rules::quorum::{Tally, Vote},
-    text::with_sources,
     token::Token,
 };
 

@@ -8,10 +8,10 @@ use crate::{
     queue::{GRACE, View},
     round::Bounds,
     rules::{
+        backoff::Holder,
+        drift::MAX_TTL,
         quorum::LossReason,
         retry::{Delays, MIN_DELAY, RetryPolicy, USUAL_DELAY, USUAL_JITTER},
-        rivals::Holder,
-        validity::MAX_TTL,
     },
     settings::MIN_TIMEOUT,
     waiting::split_vote::SplitVotes,

@@ -18,8 +18,8 @@ use crate::{
     backend::inspect::HolderPrefix,
     error::{LostRound, reply::NodeOutcome},
     rules::{
+        backoff::Holder,
         quorum::{LossReason, quorum},
-        rivals::Holder,
     },
     settings::MAX_TIMEOUT,
 };

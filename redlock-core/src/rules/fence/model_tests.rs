@@ -9,7 +9,7 @@
 //! than 6 GB:
 //!
 //! ```text
-//! cargo test --release -p redlock-core --lib fence::model -- --ignored --nocapture --test-threads 1
+//! cargo test --release -p redlock-core --lib fence::model_tests -- --ignored --nocapture --test-threads 1
 //! ```
 //!
 //! What covers more than it seems:

@@ -2,7 +2,7 @@
 
 use std::{num::NonZeroU64, time::Duration};
 
-use crate::text::{Excerpt, debug_as_display};
+use crate::formatting::{Excerpt, debug_as_display};
 
 /// The reason why a call's arguments are invalid.
 ///

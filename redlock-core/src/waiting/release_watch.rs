@@ -9,7 +9,7 @@ use crate::{
     error::reply::{NodeOutcome, NodeReply},
     resources::Resources,
     round::nodes::Nodes,
-    rules::{quorum::quorum, rivals::Rivals, validity::MAX_TTL},
+    rules::{backoff::Rivals, drift::MAX_TTL, quorum::quorum},
 };
 
 /// The reports of the nodes about some names. A wait ends with `false` as soon as too few nodes can tell.

@@ -20,6 +20,7 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
+    acquire_params::Terms,
     backend::inspect::KeyState,
     error::{Error, LostRound},
     lock::Lock,
@@ -28,9 +29,8 @@ use crate::{
     redlock::acquire::acquire,
     resources::Resources,
     round::inspection::Inspection,
-    rules::{quorum::quorum, rivals::Rivals},
-    terms::Terms,
-    waiting::{Waiting, attempts::Attempts, reports::Reports},
+    rules::{backoff::Rivals, quorum::quorum},
+    waiting::{Waiting, attempts::Attempts, release_watch::Reports},
 };
 
 /// Tries the names until the call acquires one of them or runs out of retries.

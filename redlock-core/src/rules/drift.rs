@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::invalid::{ConfigError, InvalidRequest};
+use crate::validation_error::{ConfigError, InvalidRequest};
 
 /// The longest TTL that a lock can have, which is 100 years.
 ///

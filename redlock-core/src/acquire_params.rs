@@ -4,11 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     backend::note::Note,
-    invalid::InvalidRequest,
     lock::hold::HoldLimits,
     resources::Resources,
     round::{claim::Claim, nodes::Nodes},
-    rules::{retry::RetryPolicy, validity::Ttl},
+    rules::{drift::Ttl, retry::RetryPolicy},
+    validation_error::InvalidRequest,
 };
 
 /// Each is a name in memory, and one that a call which is refused asks the nodes for.
