@@ -13,7 +13,7 @@ jobs:
       - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
       # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" .ci/run
-  # The oldest compiler that the manifest promises.
+  # Checks that the workspace compiles with the minimum supported Rust version (`rust-version` in Cargo.toml).
   msrv:
     runs-on: ubuntu-latest
     timeout-minutes: 30
@@ -21,7 +21,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.88 --profile minimal
       - run: cargo +1.88 check --workspace --all-features --locked
-  # A user who is not root: `tests/run` says which tests it leaves out.
+  # Runs the tests without root privileges. `CI` is cleared so that `tests/run` skips the tests that need root instead
+  # of failing.
   user:
     runs-on: ubuntu-latest
     timeout-minutes: 60
@@ -30,7 +31,8 @@ jobs:
       - run: rustup toolchain install stable --profile minimal
       - run: tests/run
         env: { CI: "" }
-  # Without network and process namespaces, and with another kernel's sockets and signals.
+  # Checks the crates on macOS, whose sockets and signals differ from Linux. The integration tests do not run here, and
+  # macOS lacks the network and PID namespaces that some of them need.
   macos:
     runs-on: macos-latest
     timeout-minutes: 60
@@ -40,7 +42,7 @@ jobs:
       - run: cargo clippy -p redlock-core -p redlock-redis-rs -p redlock-fred -p redlock-cli --all-features --locked -- -D warnings
       - run: cargo test -p redlock-core -p redlock-redis-rs -p redlock-fred --all-features --locked
       - run: cargo run --locked --example quickstart
-  # The documentation as docs.rs builds it.
+  # Builds the documentation the way docs.rs does, with a nightly compiler and `--cfg docsrs`.
   docs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
@@ -49,14 +51,14 @@ jobs:
       - run: rustup toolchain install nightly --profile minimal
       - run: cargo +nightly doc --workspace --no-deps --all-features --locked
         env: { RUSTDOCFLAGS: "--cfg docsrs -D warnings" }
-  # The alerts of the docs, evaluated by Prometheus.
+  # Tests the alerting rules in docs/alerts.yml with Prometheus's `promtool`.
   alerts:
     runs-on: ubuntu-latest
     timeout-minutes: 10
     steps:
       - uses: actions/checkout@v4
       - run: tests/alerts
-  # Licences, sources, and what is known of the dependencies.
+  # Checks the licences, sources and security advisories of the dependencies against deny.toml.
   deny:
     runs-on: ubuntu-latest
     timeout-minutes: 30

@@ -1,4 +1,4 @@
-# What takes too long for every change.
+# Runs the checks that are too slow to run on every change.
 name: nightly
 on:
   schedule:
@@ -13,7 +13,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
-      # Random seeds: each night tries others. The second run has the faults that break locks, but not their tokens.
+      # Start at a random seed, so that each night covers different cases. The second run adds faults that can break
+      # mutual exclusion, and checks that fencing tokens stay in order despite them.
       - run: cargo run --release --locked -p redlock-tests --bin simulate -- --seeds 10000000 --seconds 1800 --start random
       - run: cargo run --release --locked -p redlock-tests --bin simulate -- --seeds 10000000 --seconds 600 --fenced --faults tokens --start random
   chaos:
@@ -35,7 +36,8 @@ jobs:
       - run: rustup toolchain install stable --profile minimal
       - run: sudo apt-get update -qq && sudo RUNLEVEL=1 apt-get install -qq -y --no-install-recommends redis-server
       - run: cargo run --release --locked -p redlock-tests --bin soak -- --seconds 1800 --seed random
-  # Fencing tokens on real servers, and a paused client's late write, with the account in a real database.
+  # Tests fencing tokens on real Redis servers. Also runs the `paused_writer` example against PostgreSQL, to check that
+  # a real database rejects the late write of a paused client.
   fencing:
     runs-on: ubuntu-latest
     timeout-minutes: 60
@@ -43,7 +45,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
       - run: sudo apt-get update -qq && sudo RUNLEVEL=1 apt-get install -qq -y --no-install-recommends redis-server postgresql
-      # Tokens that are unique and in order, with lost keys and, apart, with servers that restart empty.
+      # Check that fencing tokens are unique and in order, first while lock keys vanish, and in a second run while
+      # servers restart without their data.
       - run: cargo run --locked -p redlock-tests --bin fencing -- --seconds 600 --seed random
       - run: cargo run --locked -p redlock-tests --bin fencing -- --seconds 600 --seed random --nodes 5 --restarts
       - run: for port in 7001 7002 7003; do redis-server --port "$port" --save "" --daemonize yes; done
@@ -52,7 +55,8 @@ jobs:
         env: { POSTGRES_URL: "postgres://runner:runner@127.0.0.1/postgres" }
       - run: cargo test --locked -p redlock-examples --example paused_writer --features postgres -- --ignored
         env: { POSTGRES_URL: "postgres://runner:runner@127.0.0.1/postgres" }
-  # The programs come out of the official images. Their libraries, too, as the machine's may be of another version.
+  # Runs the tests against the server in each official Docker image. The server uses the image's shared libraries,
+  # because the runner's libraries may have different versions.
   matrix:
     runs-on: ubuntu-latest
     timeout-minutes: 60
@@ -66,7 +70,7 @@ jobs:
       # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" tests/matrix --image "$IMAGE"
         env: { IMAGE: "${{ matrix.image }}" }
-  # The versions that no image has to be fetched for.
+  # Runs the tests against the server versions listed in `tests/matrix`, which need no Docker image.
   packages:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -84,7 +88,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal --component clippy
       - run: .ci/alone
-      # The tests and examples without their features, too.
+      # Also lint the tests and examples with default features only. The checks on every change enable all features.
       - run: cargo clippy --workspace --all-targets --locked -- -D warnings
   # Checks that the published crates compile with the lowest dependency versions that they declare.
   minimal-versions:
@@ -94,7 +98,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
       - run: .ci/minimal-versions
-  # Each change only does what the README says, and looks into the packages.
+  # Follows the instructions on all pages of the docs, and compiles the packages that would be published. The checks on
+  # every change follow only some of the pages, and inspect the packages without compiling them.
   installing:
     runs-on: ubuntu-latest
     timeout-minutes: 60

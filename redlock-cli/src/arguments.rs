@@ -1,4 +1,6 @@
-//! The command line.
+//! Defines and parses the command line with clap. The doc comments on the argument structs and their fields
+//! are the text of `--help`. The hidden subcommands `raise`, `start` and `watchdog` are internal:
+//! `redlock run` executes its own program with them.
 
 #[cfg(feature = "tls")]
 use std::path::PathBuf;
@@ -9,9 +11,10 @@ use clap_complete::Shell;
 use redlock_redis_rs::MAX_TTL;
 
 use crate::{
+    duration::duration,
     exit::{Failure, USAGE},
     help,
-    output::time_of_day,
+    output::utc_timestamp,
     stray_words, usage,
 };
 
@@ -33,17 +36,17 @@ pub(crate) fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Action, 
     Ok(action)
 }
 
-/// All subcommands and options.
+/// Returns the clap definitions of all subcommands and options.
 pub(crate) fn definitions() -> clap::Command {
     Arguments::command()
 }
 
-/// Why there is nothing to perform.
+/// The reason why parsing a command line did not produce a subcommand to run.
 #[derive(Debug)]
 pub(crate) enum NotRun {
-    /// The help that the line asks for.
+    /// The user asked for the help or the version. The string is the text to print.
     Help(String),
-    /// What is wrong with the line.
+    /// The command line is invalid.
     Usage(Failure),
 }
 
@@ -57,7 +60,7 @@ struct Arguments {
 }
 
 /// What to do.
-// The variants have no doc comments: these would replace the help of their arguments.
+// Do not add doc comments to the variants: clap would show them instead of the docs of the argument structs.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
     Run(Run),
@@ -97,7 +100,7 @@ pub(crate) struct Run {
     ///
     /// Each command holds one of the locks RESOURCE:permit:1, RESOURCE:permit:2 and so on. REDLOCK_RESOURCES
     /// tells the command which permit it holds.
-    #[arg(long, value_name = "NUMBER", conflicts_with = "any", value_parser = clap::value_parser!(u32).range(1..=MOST_PERMITS))]
+    #[arg(long, value_name = "NUMBER", conflicts_with = "any", value_parser = clap::value_parser!(u32).range(1..=MAX_PERMITS))]
     pub(crate) permits: Option<u32>,
 
     /// Acquire the lock as a reader (a read-write lock).
@@ -196,34 +199,39 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Whether it waits for the lock.
+    /// Returns whether this run waits for the lock if another client holds it.
     pub(crate) fn waits(&self) -> bool {
         !self.no_wait && self.wait != Some(Duration::ZERO)
     }
 
-    /// Whether it takes one of several locks.
-    pub(crate) fn is_for_one_of_several(&self) -> bool {
+    /// Returns whether this run needs only one of several locks, which is the case with `--any` and
+    /// `--permits`.
+    pub(crate) fn needs_only_one_lock(&self) -> bool {
         self.any || self.permits.is_some()
     }
 
-    /// The names of the locks that it takes, or takes one of.
+    /// Returns the names of all the locks that this run may acquire.
     pub(crate) fn locks(&self) -> Vec<String> {
         locks(&self.resources, self.permits)
     }
 
-    /// How long before the end of the lock the command has to stop: an extension may not come before half of
-    /// the TTL.
+    /// Returns the grace period: how long before the lock expires the command gets SIGTERM.
+    ///
+    /// The period is capped at a third of the TTL, because the next extension may not start until half of the
+    /// TTL has passed. A much longer period would stop the command even though the lock is healthy.
     pub(crate) fn grace(&self) -> Duration {
         self.kill_after.unwrap_or(Duration::MAX).min(self.ttl() / 3)
     }
 
-    /// What is stored beside the lock, after the host name and the process ID.
+    /// Returns the text of the note to store next to the lock, or `None` with `--no-note`. The host name and
+    /// the process ID are added later.
     pub(crate) fn note(&self) -> Option<String> {
-        let default = || format!("started {}", time_of_day());
+        let default = || format!("started {}", utc_timestamp());
         (!self.no_note).then(|| self.note.clone().unwrap_or_else(default))
     }
 
-    /// With a short `--at-least`, a lock that its job no longer needs should not stay much longer.
+    /// Returns the lock's TTL. The default is capped at `--at-least`, so that a lock with a short minimum
+    /// hold time does not outlast that time by much.
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl.unwrap_or_else(|| self.at_least.map_or(DEFAULT_TTL, |least| least.min(DEFAULT_TTL)))
     }
@@ -250,7 +258,7 @@ pub(crate) struct Status {
 
     /// Treat each RESOURCE as a semaphore with NUMBER permits (see `run --permits`), and show who holds them.
     /// The resource counts as free if any permit is free.
-    #[arg(long, value_name = "NUMBER", requires = "resources", value_parser = clap::value_parser!(u32).range(1..=MOST_PERMITS))]
+    #[arg(long, value_name = "NUMBER", requires = "resources", value_parser = clap::value_parser!(u32).range(1..=MAX_PERMITS))]
     pub(crate) permits: Option<u32>,
 
     /// The --max-ttl that your clients use, if any. A server cannot vote until it has been running for TIME.
@@ -314,54 +322,43 @@ pub(crate) struct Man {
     pub(crate) subcommand: Option<String>,
 }
 
-/// Ends by a signal, in place of the `redlock run` that has executed it.
+/// Internal: `redlock run` replaces itself with this subcommand in order to exit by a signal.
 #[derive(Debug, Args)]
 pub(crate) struct Raise {
-    /// Its number.
+    /// The number of the signal.
     pub(crate) signal: i32,
 }
 
-/// Becomes the command of the `redlock run` that started it, when that lets it.
+/// Internal: waits until its parent, `redlock run`, gives the go-ahead, and then executes the user's command.
 #[derive(Debug, Args)]
 pub(crate) struct Start {
-    /// With its arguments.
+    /// The command and its arguments.
     #[arg(last = true, required = true)]
     pub(crate) command: Vec<OsString>,
 }
 
-/// Stops the command of the `redlock run` that started it, when that process can no longer do so.
+/// Internal: stops the user's command if its parent, `redlock run`, has died or stalled.
 #[derive(Debug, Args)]
 pub(crate) struct Watchdog {
-    /// In milliseconds.
+    /// The time between SIGTERM and SIGKILL, in milliseconds.
     grace: u64,
 }
 
 impl Watchdog {
-    /// Between SIGTERM and SIGKILL.
+    /// Returns the time between SIGTERM and SIGKILL.
     pub(crate) fn grace(&self) -> Duration {
         Duration::from_millis(self.grace)
     }
 }
 
-/// The names, or those of their permits.
+/// Returns the lock names for `resources`. With `permits`, each resource is a semaphore and expands to one
+/// lock name per permit.
 pub(crate) fn locks(resources: &[String], permits: Option<u32>) -> Vec<String> {
     let Some(permits) = permits else { return resources.to_vec() };
     resources
         .iter()
         .flat_map(|name| (1..=permits).map(move |number| format!("{name}:permit:{number}")))
         .collect()
-}
-
-/// `500ms`, `1h 30m`, or a number of seconds.
-pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
-    if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
-        return Err("the unit M is ambiguous; write m for minutes, or months");
-    }
-    let duration = match text.parse::<f64>() {
-        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => humantime::parse_duration(text).ok(),
-    };
-    duration.ok_or("expected a duration such as 10s or 2m")
 }
 
 fn ttl(text: &str) -> Result<Duration, &'static str> {
@@ -379,10 +376,12 @@ fn timeout(text: &str) -> Result<Duration, &'static str> {
     }
 }
 
-/// A run that is refused asks the nodes for all of them.
-const MOST_PERMITS: i64 = 10_000;
+/// The upper limit for `--permits`. A run that fails to get a permit queries the nodes about every permit, so
+/// the number has to be bounded.
+const MAX_PERMITS: i64 = 10_000;
 const DEFAULT_TTL: Duration = Duration::from_secs(30);
-/// Of less, clock drift leaves nothing.
+/// The shortest TTL that the library accepts. The allowance for clock drift would use up a shorter TTL
+/// completely.
 const MIN_TTL: Duration = Duration::from_millis(3);
 
 #[cfg(test)]
@@ -392,25 +391,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definitions_are_valid() {
+    fn clap_definitions_are_consistent() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn a_time_is_a_number_of_seconds_or_has_units() {
-        let ms = Duration::from_millis;
-        for (text, expected) in
-            [("5", ms(5_000)), ("0.25", ms(250)), ("0", ms(0)), ("0s", ms(0)), ("1m 30s", ms(90_000))]
-        {
-            assert_eq!(duration(text), Ok(expected), "{text}");
-        }
-        for text in ["", "-1", "nan", "inf", "soon", "1e300"] {
-            assert!(duration(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn the_default_ttl_is_half_a_minute_and_no_longer_than_the_lock_has_to_stay() {
+    fn default_ttl_is_30_seconds_capped_by_the_minimum_hold_time() {
         let ttl = |options: &[&str]| {
             let line = ["redlock", "run"].iter().chain(options).chain(&["x", "--", "ls"]);
             let Action::Run(run) = Arguments::try_parse_from(line).unwrap().action else { panic!() };
@@ -428,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_ttl_is_refused_here_if_and_only_if_the_library_refuses_it() {
+    async fn ttl_option_accepts_the_same_range_as_the_library() {
         let runtime = TokioRuntime::current();
         let node = MemoryBackend::new(runtime.clone());
         let redlock = Redlock::builder(runtime).node(node).build().unwrap();
@@ -441,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn words_after_the_dashes_belong_to_the_command() {
+    fn arguments_after_double_dash_are_passed_to_the_command() {
         let line = ["redlock", "run", "--node", "a:1", "x", "y", "--", "ls", "--node", "-v"];
         let Action::Run(run) = Arguments::try_parse_from(line).unwrap().action else { panic!() };
         assert_eq!(run.resources, ["x", "y"]);

@@ -1,4 +1,9 @@
-//! The command, as a process.
+//! Starts the user's command as a child process, signals it and waits for it. The command and the processes
+//! that it starts are together called the job.
+//!
+//! The command must not run before the watchdog can stop it, so it starts in two steps. First, `redlock run`
+//! spawns the hidden subcommand `redlock start`, which blocks on a socket called the gate. Once the watchdog
+//! is ready, `redlock run` sends its standard input through the gate, and the child executes the command.
 
 use std::{
     env,
@@ -29,36 +34,39 @@ use tokio::{process::Child, time::sleep};
 
 use crate::{
     exit::{self, Failure, NOT_EXECUTABLE, NOT_FOUND, OS_ERROR},
-    process_tree::{Job, ProcessTree, Target, pause},
-    processes::{children, now, own_program, reap_group, stat},
+    process_tree::{Job, ProcessTree, Target, scan_interval},
+    processes::{children, current_exe_command, now, reap_group, stat},
     usage::is_shell_line,
 };
 
-/// The command, as a process that waits until it may run, and then runs.
-pub(crate) struct Running {
+/// The child process that runs the user's command. It waits at the gate until `open_gate` is called.
+pub(crate) struct ChildProcess {
     child: Child,
-    /// To the process that becomes the command, which says over it when it cannot.
+    /// The socket on which the child waits for permission to execute the command. The child writes one byte
+    /// back if `exec` fails.
     gate: UnixStream,
     pub(crate) tree: ProcessTree,
-    /// How the command's own process exited, and when.
+    /// The exit status of the command's own process, and the time at which the exit was noticed.
     exit: Option<(ExitStatus, Duration)>,
-    /// The signals that have asked the command to end, in order.
+    /// The termination signals that have been sent to the command, with the most recent last.
     pub(crate) stop_signals: Vec<Signal>,
 }
 
-impl Running {
-    /// Starts a process that becomes the command when [`go`](Self::go) lets it, in the environment of this
-    /// process with some variables set or removed. Unless it stays in the `foreground`, it gets a process
-    /// group of its own, so that signals reach the processes that it starts.
+impl ChildProcess {
+    /// Spawns the child process, which does not execute `command` until `open_gate` is called.
+    ///
+    /// The child inherits the environment of this process. Each entry of `environment` sets a variable, or
+    /// removes it if the value is `None`. Unless `foreground` is set, the child gets its own process group,
+    /// so that signals also reach the processes that it starts.
     pub(crate) fn prepare(
         command: &[OsString],
         environment: impl IntoIterator<Item = (&'static str, Option<String>)>,
         foreground: bool,
         holder: String,
     ) -> Result<Self, Failure> {
-        let cannot = |error| cannot_run(command, &error);
-        let (gate, input) = UnixStream::pair().map_err(cannot)?;
-        let mut process = own_program().map_err(cannot)?;
+        let spawn_failure = |error| cannot_run(command, &error);
+        let (gate, input) = UnixStream::pair().map_err(spawn_failure)?;
+        let mut process = current_exe_command().map_err(spawn_failure)?;
         process.args(["start", "--"]).args(command).stdin(OwnedFd::from(input));
         for (name, value) in environment {
             match value {
@@ -69,8 +77,10 @@ impl Running {
         if !foreground {
             process.process_group(0);
         }
-        // Where the watchdog cannot start, it says so, and not that its gate has closed.
-        let child = tokio::process::Command::from(process).kill_on_drop(true).spawn().map_err(cannot)?;
+        // Kill the child on drop. Otherwise, if the watchdog fails to start, the child would see the gate
+        // close and print a misleading error of its own.
+        let child =
+            tokio::process::Command::from(process).kill_on_drop(true).spawn().map_err(spawn_failure)?;
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let pid = pid.ok_or_else(|| Failure::new(OS_ERROR, "cannot determine the command's process ID"))?;
         let command = if foreground { Target::Process(pid) } else { Target::Group(pid) };
@@ -79,19 +89,20 @@ impl Running {
         Ok(Self { child, gate, tree, exit: None, stop_signals: Vec::new() })
     }
 
-    /// Lets the command run, with the standard input of this process.
-    pub(crate) fn go(&mut self) {
+    /// Lets the child execute the command, by sending it the standard input of this process.
+    pub(crate) fn open_gate(&mut self) {
         let input = io::stdin();
         let files = [input.as_fd()];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut message = SendAncillaryBuffer::new(&mut space);
         message.push(SendAncillaryMessage::ScmRights(&files));
-        // It fails when a signal has ended the process, which is then seen as for any command.
+        // Sending fails if a signal has already killed the child. The error can be ignored, because `wait`
+        // reports that exit like any other.
         let _ = sendmsg(&self.gate, &[IoSlice::new(b".")], &mut message, SendFlags::empty());
     }
 
-    /// Whether the command could not be executed, as far as that is known.
-    pub(crate) fn has_not_begun(&self) -> bool {
+    /// Returns whether the child has reported that it could not execute the command.
+    pub(crate) fn exec_failed(&self) -> bool {
         matches!(recv(&self.gate, &mut [0], RecvFlags::DONTWAIT), Ok((1, _)))
     }
 
@@ -101,11 +112,14 @@ impl Running {
 
     /// Waits for the command to exit, and returns its status. This method is cancel safe.
     ///
-    /// If the command was asked to end, this also waits for the rest of the job. The rest gets SIGTERM once
-    /// the command's group has handled the signal, for which it has `patience` unless the signal was SIGTERM.
-    /// If the command crashed, this returns at once, and the caller must stop what remains in the tree.
-    pub(crate) async fn ended(&mut self, patience: Duration) -> ExitStatus {
-        // The wait fails when SIGCHLD is ignored, as the system then does not keep how a child ended.
+    /// If the command was sent a termination signal, this method also waits for the job's other processes,
+    /// and sends them SIGTERM once the command's process group has finished handling that signal. For signals
+    /// other than SIGTERM, the group gets at most `cleanup_timeout` to do so.
+    ///
+    /// If the command crashed, this method returns at once, and the caller must stop the remaining processes.
+    pub(crate) async fn wait(&mut self, cleanup_timeout: Duration) -> ExitStatus {
+        // Waiting fails if SIGCHLD is ignored, because the kernel then discards the exit status. Report exit
+        // code 255 in that case.
         let status =
             self.child.wait().await.unwrap_or_else(|_| ExitStatus::from_raw(i32::from(u8::MAX) << 8));
         let (_, exited_at) = *self.exit.get_or_insert((status, now()));
@@ -120,11 +134,11 @@ impl Running {
             if self.tree.remaining().is_none() {
                 break;
             }
-            let is_overdue = signal != Signal::TERM && now().saturating_sub(exited_at) >= patience;
+            let is_overdue = signal != Signal::TERM && now().saturating_sub(exited_at) >= cleanup_timeout;
             if is_overdue || !self.tree.may_be_handling(signal) {
                 self.tree.terminate();
             }
-            sleep(pause(exited_at)).await;
+            sleep(scan_interval(exited_at)).await;
         }
         status
     }
@@ -134,12 +148,13 @@ impl Running {
         !self.stop_signals.is_empty() || self.exit.is_some_and(|(status, _)| status.signal().is_some())
     }
 
-    /// Returns a part of the job that still has to end although the command has exited.
-    pub(crate) fn outlived_by(&self) -> Option<Target> {
+    /// Returns a process or group of the job that is still running after the command was stopped or killed.
+    /// Returns `None` if the command is still running or exited by itself.
+    pub(crate) fn surviving_target(&self) -> Option<Target> {
         self.tree.remaining().filter(|_| self.exit.is_some() && self.was_stopped())
     }
 
-    /// Returns the IDs of the running orphans that the command has left to this process.
+    /// Returns the PIDs of the command's orphans that this process has adopted and that are still running.
     pub(crate) fn left_behind(&self) -> Vec<String> {
         let orphans = children().filter(|child| !child.is_dead && self.tree.may_belong(child));
         let pids = orphans.map(|orphan| orphan.id.pid).filter(|pid| *pid != self.pid().as_raw_pid());
@@ -164,14 +179,15 @@ impl Running {
         self.tree.stop(deadline, || reap(&mut self.child, command)).await
     }
 
-    /// Waits up to `patience` for the job to end, and returns whether it has.
-    pub(crate) async fn ends_within(&mut self, patience: Duration) -> bool {
+    /// Waits up to `timeout` for the job to end, and returns whether it has ended.
+    pub(crate) async fn ends_within(&mut self, timeout: Duration) -> bool {
         let command = self.tree.job.command;
-        self.tree.wait_until(now() + patience, || reap(&mut self.child, command)).await;
+        self.tree.wait_until(now() + timeout, || reap(&mut self.child, command)).await;
         self.tree.remaining().is_none()
     }
 
-    /// The signal by which the terminal stopped the command, if it did.
+    /// Returns SIGTTIN or SIGTTOU if the command is suspended because it tried to use the terminal from the
+    /// background.
     pub(crate) fn stopped_by_terminal(&self) -> Option<Signal> {
         let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         let status =
@@ -189,10 +205,14 @@ fn reap(child: &mut Child, command: Target) {
     }
 }
 
-/// Becomes the command when `redlock run` lets it, and ends if that has gone before: nothing would stop the
-/// command when the lock ends.
+/// Implements `redlock start`: waits for the gate to open, and then executes the command. Returns only on
+/// failure.
+///
+/// If `redlock run` exits before it opens the gate, the command is not executed, because nothing would stop
+/// the command when the lock expires.
 pub(crate) fn start(command: &[OsString]) -> Failure {
-    // It closes when the command is executed.
+    // Keep a copy of the gate for reporting a failed `exec`, because standard input is about to be replaced.
+    // A successful `exec` closes the copy.
     let gate = io::stdin().as_fd().try_clone_to_owned();
     match receive_input().and_then(dup2_stdin) {
         Ok(()) => {
@@ -207,7 +227,8 @@ pub(crate) fn start(command: &[OsString]) -> Failure {
     }
 }
 
-/// The standard input for the command, which comes over that of this process.
+/// Waits for `redlock run` to send the file descriptor for the command's standard input. The descriptor
+/// arrives through the gate, which is the current standard input of this process.
 fn receive_input() -> rustix::io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut message = RecvAncillaryBuffer::new(&mut space);
@@ -219,17 +240,19 @@ fn receive_input() -> rustix::io::Result<OwnedFd> {
     files.ok_or(rustix::io::Errno::PIPE)
 }
 
+/// Replaces this process with the command. Returns only on failure.
 fn execute(command: &[OsString]) -> Failure {
     let Some((program, arguments)) = command.split_first() else {
         return Failure::new(exit::USAGE, "no command was given");
     };
     let mut error = Command::new(program).args(arguments).exec();
-    if let Some(script) = script(&error, program) {
+    if let Some(script) = shell_script_path(&error, program) {
         error = Command::new("/bin/sh").arg(script).args(arguments).exec();
     }
     cannot_run(command, &error)
 }
 
+/// Converts an error from starting the command into a message and an exit code.
 fn cannot_run(command: &[OsString], error: &io::Error) -> Failure {
     let code = match error.kind() {
         ErrorKind::NotFound => NOT_FOUND,
@@ -245,10 +268,12 @@ fn cannot_run(command: &[OsString], error: &io::Error) -> Failure {
     Failure::new(code, format!("cannot run {}: {error}{hint}", program.display()))
 }
 
-/// The path of the file that the system could not run because it does not begin with `#!`. Like shells and
-/// env(1), we take it for a script of sh. A name without a slash gets a path, as sh would look in the current
-/// folder first.
-fn script(error: &io::Error, program: &OsStr) -> Option<OsString> {
+/// Returns the path to pass to `sh` if `exec` failed because the program is a script without a `#!` line.
+/// Shells and env(1) fall back to `sh` in the same way.
+///
+/// A name without a slash is resolved through `PATH` here, because `sh` would look in the current directory
+/// first.
+fn shell_script_path(error: &io::Error, program: &OsStr) -> Option<OsString> {
     if error.raw_os_error() != Some(rustix::io::Errno::NOEXEC.raw_os_error()) {
         return None;
     }
@@ -256,14 +281,14 @@ fn script(error: &io::Error, program: &OsStr) -> Option<OsString> {
         return Some(program.to_owned());
     }
     let path = env::var_os("PATH").unwrap_or_default();
-    let mut found = env::split_paths(&path).map(|folder| Path::new(".").join(folder).join(program));
+    let mut found = env::split_paths(&path).map(|directory| Path::new(".").join(directory).join(program));
     found.find(|file| file.is_file()).map(Into::into)
 }
 
-/// The exit code that says how a process ended.
-pub(crate) fn code(status: ExitStatus) -> u8 {
-    let of_signal = || status.signal().map(exit::of_signal);
-    status.code().and_then(|code| u8::try_from(code).ok()).or_else(of_signal).unwrap_or(u8::MAX)
+/// Converts an exit status to the exit code that a shell would report.
+pub(crate) fn exit_code(status: ExitStatus) -> u8 {
+    let for_signal = || status.signal().map(exit::for_signal);
+    status.code().and_then(|code| u8::try_from(code).ok()).or_else(for_signal).unwrap_or(u8::MAX)
 }
 
 #[cfg(test)]
@@ -271,10 +296,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_those_of_shells() {
-        assert_eq!(code(ExitStatus::from_raw(0)), 0);
-        assert_eq!(code(ExitStatus::from_raw(3 << 8)), 3);
-        assert_eq!(code(ExitStatus::from_raw(255 << 8)), 255);
-        assert_eq!(code(ExitStatus::from_raw(9)), 137);
+    fn exit_status_maps_to_the_code_a_shell_reports() {
+        assert_eq!(exit_code(ExitStatus::from_raw(0)), 0);
+        assert_eq!(exit_code(ExitStatus::from_raw(3 << 8)), 3);
+        assert_eq!(exit_code(ExitStatus::from_raw(255 << 8)), 255);
+        assert_eq!(exit_code(ExitStatus::from_raw(9)), 137);
     }
 }

@@ -1,5 +1,7 @@
-//! What the fuzz target looks into, as the command has no API for it. It is built for it alone.
-#![allow(missing_docs, clippy::missing_errors_doc, reason = "nobody reads about it")]
+//! Exposes the parsers for the command line and the node list to the fuzz target in `tests/fuzz`. The parsers
+//! and their types are private, so this module wraps them in public equivalents. It is compiled only with
+//! `--cfg fuzzing`.
+#![allow(missing_docs, clippy::missing_errors_doc, reason = "only the fuzz target uses this module")]
 
 use std::{ffi::OsString, time::Duration};
 
@@ -10,6 +12,7 @@ use crate::{
     exit, nodes,
 };
 
+/// The parts of a parsed command line that the fuzz target checks.
 #[derive(Debug)]
 pub enum Line {
     Run {
@@ -79,8 +82,9 @@ pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Line, NotRun> {
     Ok(arguments::parse(line)?.into())
 }
 
+/// Creates the nodes from the `--node` values in `given`, or else from the `REDLOCK_NODES` value in `listed`.
 pub fn open_given(given: &[String], listed: &str) -> Result<Vec<RedisBackend>, Failure> {
-    nodes::open_given(given, listed, |url| RedisBackend::open(url)).map_err(Into::into)
+    nodes::open_list(given, listed, |url| RedisBackend::open(url)).map_err(Into::into)
 }
 
 pub const USAGE: u8 = exit::USAGE;

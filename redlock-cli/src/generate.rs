@@ -1,4 +1,5 @@
-//! What is generated from the definitions of the arguments: completions for shells, and the manual.
+//! Generates shell completion scripts and man pages. Both are derived from the clap definitions of the
+//! arguments, so they always match `--help`. Hidden subcommands are left out.
 
 use std::io;
 
@@ -11,21 +12,21 @@ use clap_mangen::{
 
 use crate::help::{self, Section};
 
-/// A script that completes command lines of `redlock`.
+/// Returns the completion script for `shell`.
 pub(crate) fn completions(definitions: &Command, shell: Shell) -> String {
     let mut script = Vec::new();
-    clap_complete::generate(shell, &mut public(definitions), "redlock", &mut script);
+    clap_complete::generate(shell, &mut without_hidden(definitions), "redlock", &mut script);
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// The manual's page about a subcommand, or the one about `redlock` itself, in roff.
+/// Returns the man page for `subcommand` in roff format, or the main page if `subcommand` is `None`.
 pub(crate) fn page(definitions: &Command, subcommand: Option<&str>) -> io::Result<String> {
-    let mut definitions = public(definitions);
+    let mut definitions = without_hidden(definitions);
     definitions.build();
     let (subject, sections): (_, &[Section]) =
         match subcommand.and_then(|name| definitions.find_subcommand(name)) {
             Some(subcommand) => (subcommand.clone().version(VERSION), sections(subcommand.get_name())),
-            None => (definitions, &help::PAGES),
+            None => (definitions, &help::MAIN_PAGE),
         };
     let has_subcommands = subject.has_subcommands();
     let usage = subject.clone().render_usage().to_string();
@@ -33,7 +34,8 @@ pub(crate) fn page(definitions: &Command, subcommand: Option<&str>) -> io::Resul
     let mut page = Vec::new();
     man.render_title(&mut page)?;
     man.render_name_section(&mut page)?;
-    // Its own synopsis would have neither the `--` before the command nor the dots.
+    // Use clap's usage line, because the synopsis from clap_mangen omits the `--` before the command and the
+    // `...` after repeatable arguments.
     section("SYNOPSIS", usage.trim_start_matches("Usage: ")).to_writer(&mut page)?;
     man.render_description_section(&mut page)?;
     man.render_options_section(&mut page)?;
@@ -46,8 +48,10 @@ pub(crate) fn page(definitions: &Command, subcommand: Option<&str>) -> io::Resul
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
-/// Of indented lines, those with two columns are items with an explanation, which goes on in lines that are
-/// indented further. Others are to be kept as they are.
+/// Converts a section of plain help text to roff.
+///
+/// An indented line with two columns becomes a list item with an explanation, and lines that are indented
+/// further continue that explanation. Any other indented line, such as an example, is printed verbatim.
 fn section(title: &str, text: &str) -> Roff {
     let mut section = Roff::default();
     section.control("SH", [title]);
@@ -72,6 +76,7 @@ fn section(title: &str, text: &str) -> Roff {
     section
 }
 
+/// Returns the sections that follow the options on the man page for `subcommand`.
 fn sections(subcommand: &str) -> &'static [Section] {
     match subcommand {
         "run" => &help::RUN,
@@ -80,8 +85,8 @@ fn sections(subcommand: &str) -> &'static [Section] {
     }
 }
 
-/// Without the subcommands that are hidden.
-fn public(definitions: &Command) -> Command {
+/// Returns a copy of the definitions without the hidden subcommands.
+fn without_hidden(definitions: &Command) -> Command {
     let shown = definitions.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).cloned();
     let about = definitions.get_about().cloned().unwrap_or_default();
     Command::new("redlock").version(VERSION).about(about).disable_help_subcommand(true).subcommands(shown)

@@ -1,13 +1,16 @@
-//! What `--help` and the manual say beyond the options.
+//! Holds the help text that follows the list of options, such as examples and exit codes. The text is split
+//! into sections, so that `--help` can print them one after another and the man pages can give each section a
+//! heading.
 
-/// A part of the help, with its title in the manual.
+/// A section of the help, as a pair of its man page heading and its text.
 pub(crate) type Section = (&'static str, &'static str);
 
-/// One text of several sections.
+/// Joins the sections into the text for `--help`, without their headings.
 pub(crate) fn long(sections: &[Section]) -> String {
     sections.iter().map(|(_, text)| *text).collect::<Vec<_>>().join("\n\n")
 }
 
+/// The footer of the short help that `-h` prints.
 pub(crate) const SHORT: &str = "\
 See `redlock run --help` for examples, exit codes, and what happens after a failure.";
 
@@ -23,8 +26,8 @@ pub(crate) const STATUS: [Section; 1] = [("EXIT STATUS", STATUS_CODES)];
 
 pub(crate) const COMPLETIONS: [Section; 1] = [("EXAMPLES", COMPLETION_FILES)];
 
-/// On the first page of the manual.
-pub(crate) const PAGES: [Section; 1] = [("SEE ALSO", SEE_ALSO)];
+/// The sections of the main man page, redlock(1).
+pub(crate) const MAIN_PAGE: [Section; 1] = [("SEE ALSO", SEE_ALSO)];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -57,7 +60,8 @@ same signal. A shell reports that as 128+N, and Ctrl-C therefore also ends a she
 const DURATIONS: &str = "\
 A TIME is a number of seconds, or a duration with units, such as 500ms or \"1h 30m\".";
 
-/// Each paragraph is one line, which is wrapped for the terminal.
+/// The help on when and how the command is stopped. Each paragraph is a single line, so that clap can wrap it
+/// to the width of the terminal.
 const STOPPING: &str = "\
 redlock stops the command if the servers report that the lock is gone. It also stops the command if it \
 cannot extend the lock on a quorum and only --kill-after remains until the lock expires. The command gets \

@@ -4,8 +4,10 @@
 #[cfg(not(unix))]
 compile_error!("the redlock command needs process groups and signals, so a Unix system");
 
+mod address;
 mod arguments;
 mod child;
+mod duration;
 mod exit;
 #[cfg(fuzzing)]
 #[doc(hidden)]
@@ -39,13 +41,14 @@ use crate::{
     output::Output,
 };
 
-/// Runs the command `redlock` with the arguments and the environment of this process.
+/// Runs the `redlock` command with the arguments and the environment of this process.
 ///
-/// It is for the main thread, before there is another one: it changes which signals are blocked.
+/// Call this function on the main thread before you start any other thread, because it changes which signals
+/// are blocked.
 #[must_use]
 pub fn main() -> ExitCode {
     signals::unblock();
-    // A process that was started by way of `/proc` would be called `exe`.
+    // The helper processes are started through `/proc/self/exe`, so they would otherwise be listed as `exe`.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = rustix::thread::set_name(c"redlock");
     let failure = match arguments::parse(env::args_os()) {
@@ -57,16 +60,17 @@ pub fn main() -> ExitCode {
         Err(NotRun::Usage(failure)) => failure,
     };
     let output = Output::new(false);
-    let code = output.failed(&failure);
+    let code = output.report_failure(&failure);
     output.finish();
     code.into()
 }
 
+/// Runs the subcommand, prints its error if it fails, and returns the exit code.
 fn perform(action: &Action) -> u8 {
     let output = Output::new(matches!(action, Action::Run(run) if run.verbose));
     let code = match action {
-        Action::Run(run) => on_threads(|| run::run(run, &output)),
-        Action::Status(status) => on_threads(|| status::status(status, &output)),
+        Action::Run(run) => block_on_runtime(|| run::run(run, &output)),
+        Action::Status(status) => block_on_runtime(|| status::status(status, &output)),
         Action::Completions(completions) => {
             let script = generate::completions(&arguments::definitions(), completions.shell);
             output::print(&script).map(|()| SUCCESS)
@@ -78,40 +82,43 @@ fn perform(action: &Action) -> u8 {
         Action::Start(start) => Err(child::start(&start.command)),
         Action::Watchdog(watchdog) => Ok(watchdog::watch(watchdog.grace(), &output)),
     };
-    let code = code.unwrap_or_else(|failure| output.failed(&failure));
+    let code = code.unwrap_or_else(|failure| output.report_failure(&failure));
     output.finish();
     code
 }
 
-/// Several threads: the lock is extended and watched whatever one of them waits for.
-fn on_threads<F>(routine: impl FnOnce() -> F) -> Result<u8, Failure>
+/// Runs a subcommand on a multi-threaded runtime, so that the lock is still extended and monitored while one
+/// thread is blocked.
+fn block_on_runtime<F>(subcommand: impl FnOnce() -> F) -> Result<u8, Failure>
 where
     F: Future<Output = Result<u8, Failure>>,
 {
-    let runtime = start_threads().and_then(|()| runtime());
+    let runtime = check_thread_limit().and_then(|()| runtime());
     let runtime = runtime
         .map_err(|error| Failure::new(OS_ERROR, format!("cannot start the worker threads: {error}")))?;
-    let code = runtime.block_on(routine());
+    let code = runtime.block_on(subcommand());
     runtime.shutdown_background();
     code
 }
 
 fn runtime() -> io::Result<Runtime> {
-    Builder::new_multi_thread().worker_threads(WORKERS).enable_all().build()
+    Builder::new_multi_thread().worker_threads(WORKER_THREADS).enable_all().build()
 }
 
-/// Starts as many threads as there will be, for a moment: where the system starts no more, tokio panics.
-fn start_threads() -> io::Result<()> {
+/// Checks that the system lets this process start all the threads that it will need, by running that many
+/// threads at once. Without this check, tokio would panic when it cannot start a thread.
+fn check_thread_limit() -> io::Result<()> {
     let gate = Mutex::new(());
     thread::scope(|scope| {
+        // Each thread blocks on this mutex, so no thread exits before the last one has started.
         let closed = gate.lock();
         let start = |_| thread::Builder::new().spawn_scoped(scope, || drop(gate.lock())).map(drop);
-        let started = (0..WORKERS + OTHERS).try_for_each(start);
+        let started = (0..WORKER_THREADS + EXTRA_THREADS).try_for_each(start);
         drop(closed);
         started
     })
 }
 
-const WORKERS: usize = 2;
-/// For lookups, and to extend the lock.
-const OTHERS: usize = 2;
+const WORKER_THREADS: usize = 2;
+/// The number of threads needed in addition to the workers, for DNS lookups and for extending the lock.
+const EXTRA_THREADS: usize = 2;

@@ -1,4 +1,4 @@
-//! The `redlock` command: see the library.
+//! The entry point of the `redlock` executable. The implementation is in the `redlock_cli` library.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,6 @@
-//! What the nodes answer, while `redlock run` asks them.
+//! Tracks the health of the nodes during `redlock run`. Each backend is wrapped in a `MonitoredNode`, which
+//! reports the replies to lock requests to a shared `NodeMonitor`. The monitor prints changed replies with
+//! `--verbose`, and warns when a minority of the nodes fails or no quorum is available.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +23,7 @@ use crate::{
     output::{Output, readable},
 };
 
-/// A lock manager over the nodes, and the monitor of what they answer.
+/// Builds a lock manager for `nodes`, together with the monitor that observes their replies.
 pub(crate) fn monitored(
     nodes: Vec<RedisBackend>,
     output: &Output,
@@ -32,20 +34,20 @@ pub(crate) fn monitored(
         .iter()
         .map(|node| NodeStatus {
             name: node.name().unwrap_or_default().to_owned(),
-            last: None,
+            last_reply: None,
             printed: BTreeMap::new(),
             failures: 0,
             release_failed: false,
-            has_no_vote: None,
+            no_vote_reason: None,
         })
         .collect();
     let monitor = Arc::new(NodeMonitor {
         output: output.clone(),
-        warns: AtomicBool::new(false),
+        reports_quorum: AtomicBool::new(false),
         state: Mutex::new(State {
             nodes: statuses,
             no_quorum: false,
-            minority: if quiet { Minority::Reported } else { Minority::NoLock },
+            minority: if quiet { MinorityWarning::Reported } else { MinorityWarning::NoLock },
         }),
     });
     let nodes = nodes.into_iter().enumerate();
@@ -55,83 +57,94 @@ pub(crate) fn monitored(
     Ok((redlock, monitor))
 }
 
-/// Knows what each node answered last.
+/// Records the last reply from each node, and prints warnings about failing nodes.
 #[derive(Debug)]
 pub(crate) struct NodeMonitor {
     output: Output,
-    /// Whether to report that a quorum fails: nothing else would report it before long.
-    warns: AtomicBool,
+    /// Whether to print a message when the quorum is lost or restored. This is enabled while the run waits
+    /// without a time limit or holds the lock, because no error would tell the user about the outage soon.
+    reports_quorum: AtomicBool,
     state: Mutex<State>,
 }
 
 #[derive(Debug)]
 struct State {
     nodes: Vec<NodeStatus>,
-    /// Whether it has been reported that there is no quorum.
+    /// Whether the last message about the quorum said that no quorum is available.
     no_quorum: bool,
-    minority: Minority,
+    minority: MinorityWarning,
 }
 
-/// Whether to report that a minority of the nodes does not work: once, when there is a lock that it may
-/// endanger.
+/// The state of the warning that a minority of the nodes is failing. The warning is printed at most once, and
+/// only after the lock has been acquired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Minority {
+enum MinorityWarning {
+    /// The lock has not been acquired yet, so the warning is not printed.
     NoLock,
-    Watched,
+    /// The lock has been acquired, and the warning is printed if a minority fails.
+    Armed,
+    /// The warning has already been printed, or `--quiet` suppresses it.
     Reported,
 }
 
 #[derive(Debug)]
 struct NodeStatus {
     name: String,
-    last: Option<String>,
-    /// What was last printed for each verb.
+    /// The node's last reply or error, as text.
+    last_reply: Option<String>,
+    /// The last reply to each kind of request, such as "extend". `--verbose` prints a reply only if it
+    /// differs from the previous one.
     printed: BTreeMap<String, String>,
-    /// How many requests have failed in a row. One alone may be due to a server that closes idle connections:
-    /// then the request is sent again.
+    /// The number of consecutive failed requests.
     failures: usize,
-    /// Whether the last of them was a release.
+    /// Whether the most recent of those failed requests was a release.
     release_failed: bool,
-    /// Why it has no vote, though it answers: it is the same server as another node.
-    has_no_vote: Option<String>,
+    /// The reason why the lock manager does not count this node's vote even though the node replies. This
+    /// happens when two nodes point to the same server.
+    no_vote_reason: Option<String>,
 }
 
 impl NodeMonitor {
-    pub(crate) fn warn(&self, warns: bool) {
-        self.warns.store(warns, Ordering::SeqCst);
+    /// Turns the messages about a lost or restored quorum on or off.
+    pub(crate) fn set_quorum_reporting(&self, reports_quorum: bool) {
+        self.reports_quorum.store(reports_quorum, Ordering::SeqCst);
     }
 
-    /// What each node answered last.
+    /// Returns one line that lists the last reply from every node.
     pub(crate) fn summary(&self) -> String {
-        let words =
-            |node: &NodeStatus| format!("{}: {}", node.name, node.last.as_deref().unwrap_or(NO_ANSWER));
-        self.state().nodes.iter().map(words).collect::<Vec<_>>().join("; ")
+        let describe =
+            |node: &NodeStatus| format!("{}: {}", node.name, node.last_reply.as_deref().unwrap_or(NO_ANSWER));
+        self.state().nodes.iter().map(describe).collect::<Vec<_>>().join("; ")
     }
 
-    /// There is a lock, by these replies.
+    /// Records that the lock was acquired with these replies, which enables the warning about a failing
+    /// minority.
     pub(crate) fn acquired(&self, replies: &[NodeReply]) {
         let mut state = self.state();
         for reply in replies {
+            // If the lock manager lists a failure that the monitor has not seen, remember it. The manager may
+            // have discarded the node's vote as a duplicate.
             if matches!(reply.outcome, NodeOutcome::Failed(_))
                 && let Some(node) = state.nodes.get_mut(reply.node).filter(|node| node.failures == 0)
             {
-                node.has_no_vote = Some(reply.outcome.to_string());
+                node.no_vote_reason = Some(reply.outcome.to_string());
             }
         }
-        if state.minority == Minority::NoLock {
-            state.minority = Minority::Watched;
+        if state.minority == MinorityWarning::NoLock {
+            state.minority = MinorityWarning::Armed;
         }
     }
 
-    /// Reports a minority that does not work, if there is one and it has not been reported.
+    /// Warns if a minority of the nodes is failing, unless that warning has already been printed.
     pub(crate) fn check_minority(&self) {
-        self.report_minority(|node| node.fault(2));
+        self.report_minority(|node| node.fault(FAILURE_THRESHOLD));
     }
 
-    /// As [`check_minority`](Self::check_minority), when nobody waits for answers any more.
+    /// Checks for a failing minority one last time before `redlock run` exits. No more replies are expected,
+    /// so a node counts as failing after a single failure, or if it has never replied.
     pub(crate) fn finish(&self) {
         self.report_minority(|node| {
-            node.fault(1).or_else(|| node.last.is_none().then(|| NO_ANSWER.to_owned()))
+            node.fault(1).or_else(|| node.last_reply.is_none().then(|| NO_ANSWER.to_owned()))
         });
     }
 
@@ -140,8 +153,8 @@ impl NodeMonitor {
         let faults: Vec<String> =
             state.nodes.iter().filter_map(|node| Some(format!("{}: {}", node.name, fault(node)?))).collect();
         let working = state.nodes.len() - faults.len();
-        if state.minority == Minority::Watched && !faults.is_empty() && working > state.nodes.len() / 2 {
-            state.minority = Minority::Reported;
+        if state.minority == MinorityWarning::Armed && !faults.is_empty() && working > state.nodes.len() / 2 {
+            state.minority = MinorityWarning::Reported;
             drop(state);
             let faults = faults.join("; ");
             self.output.print(format!(
@@ -150,33 +163,37 @@ impl NodeMonitor {
         }
     }
 
-    fn answered(&self, node: usize, verb: &str, took: Duration, answer: &NodeOutcome) {
+    /// Records a node's reply to a request, and prints a message if the reply or the availability of a quorum
+    /// has changed.
+    fn record_reply(&self, node: usize, operation: &str, took: Duration, answer: &NodeOutcome) {
         let mut state = self.state();
         let quorum = state.nodes.len() / 2 + 1;
         let status = &mut state.nodes[node];
-        let (failed, said) = (matches!(answer, NodeOutcome::Failed(_)), answer.to_string());
-        // A node that refuses writes, for lack of memory, say, may still remove keys.
-        if failed || verb != RELEASE || status.release_failed {
+        let (failed, reply_text) = (matches!(answer, NodeOutcome::Failed(_)), answer.to_string());
+        // A successful release does not show that a node has recovered, unless a release was what failed. For
+        // example, a server that is out of memory refuses new keys but still deletes them.
+        if failed || operation != RELEASE || status.release_failed {
             status.failures = if failed { status.failures + 1 } else { 0 };
-            status.release_failed = failed && verb == RELEASE;
-            status.last = Some(said.clone());
+            status.release_failed = failed && operation == RELEASE;
+            status.last_reply = Some(reply_text.clone());
         }
         let name = status.name.clone();
-        let is_new = status.printed.get(verb) != Some(&said);
-        status.printed.insert(verb.to_owned(), said);
-        let working = state.nodes.iter().filter(|node| node.failures < 2).count();
-        let news = self.warns.load(Ordering::SeqCst) && (working < quorum) != state.no_quorum;
-        if news {
+        let is_new = status.printed.get(operation) != Some(&reply_text);
+        status.printed.insert(operation.to_owned(), reply_text);
+        let working = state.nodes.iter().filter(|node| node.failures < FAILURE_THRESHOLD).count();
+        let quorum_changed =
+            self.reports_quorum.load(Ordering::SeqCst) && (working < quorum) != state.no_quorum;
+        if quorum_changed {
             state.no_quorum = working < quorum;
         }
         drop(state);
 
         if is_new {
-            self.output.verbose(|| format!("{name}: {verb}: {answer} ({})", readable(took)));
+            self.output.verbose(|| format!("{name}: {operation}: {answer} ({})", readable(took)));
         }
-        if news && working < quorum {
+        if quorum_changed && working < quorum {
             self.output.print(format!("no quorum of servers is available ({})", self.summary()));
-        } else if news {
+        } else if quorum_changed {
             self.output.print("a quorum of servers is available again");
         }
     }
@@ -187,13 +204,16 @@ impl NodeMonitor {
 }
 
 impl NodeStatus {
-    /// What is wrong with it, if that many requests have failed.
-    fn fault(&self, failures: usize) -> Option<String> {
-        self.has_no_vote.clone().or_else(|| self.last.clone().filter(|_| self.failures >= failures))
+    /// Returns a description of the node's problem if its vote does not count, or if at least `min_failures`
+    /// consecutive requests have failed.
+    fn fault(&self, min_failures: usize) -> Option<String> {
+        self.no_vote_reason
+            .clone()
+            .or_else(|| self.last_reply.clone().filter(|_| self.failures >= min_failures))
     }
 }
 
-/// A node whose answers go through the monitor, unchanged.
+/// A backend that forwards every request to a node, and reports the replies to the monitor.
 #[derive(Debug)]
 struct MonitoredNode {
     node: RedisBackend,
@@ -202,31 +222,33 @@ struct MonitoredNode {
 }
 
 impl MonitoredNode {
+    /// Awaits `request` and reports the result to the monitor. `outcome` classifies a successful reply. The
+    /// lock's token is redacted from errors, because the monitor may print them.
     async fn observe<T>(
         &self,
-        verb: &str,
+        operation: &str,
         token: &Token,
         request: impl Future<Output = Result<T, BackendError>>,
         outcome: impl FnOnce(&T) -> NodeOutcome,
     ) -> Result<T, BackendError> {
         let start = Instant::now();
-        let pending = PendingRequest::new(self, verb, start);
+        let pending = PendingRequest::new(self, operation, start);
         let answer = request.await.map_err(|error| error.redact(token));
         let outcome = answer.as_ref().map_or_else(|error| NodeOutcome::Failed(error.clone()), outcome);
-        pending.answered(&outcome);
+        pending.complete(&outcome);
         answer
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide what a server can do")]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide what the node supports")]
 #[async_trait]
 impl LockBackend for MonitoredNode {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe("acquire", request.token, self.node.acquire(request), granted).await
+        self.observe("acquire", request.token, self.node.acquire(request), acquire_outcome).await
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe("extend", request.token, self.node.extend(request), granted).await
+        self.observe("extend", request.token, self.node.extend(request), acquire_outcome).await
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
@@ -238,7 +260,7 @@ impl LockBackend for MonitoredNode {
     }
 
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe("replace", request.new, self.node.replace(request), granted).await
+        self.observe("replace", request.new, self.node.replace(request), acquire_outcome).await
     }
 
     fn can_shorten(&self) -> bool {
@@ -246,7 +268,7 @@ impl LockBackend for MonitoredNode {
     }
 
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe("shorten", request.token, self.node.shorten(request), granted).await
+        self.observe("shorten", request.token, self.node.shorten(request), acquire_outcome).await
     }
 
     fn can_fence(&self) -> bool {
@@ -254,12 +276,12 @@ impl LockBackend for MonitoredNode {
     }
 
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
-        self.observe("acquire", request.token, self.node.acquire_fenced(request), counted).await
+        self.observe("acquire", request.token, self.node.acquire_fenced(request), fenced_outcome).await
     }
 
     async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
-        let verb = if request.ttl.is_some() { "extend" } else { "raise" };
-        self.observe(verb, request.token, self.node.raise(request), counted).await
+        let operation = if request.ttl.is_some() { "extend" } else { "raise" };
+        self.observe(operation, request.token, self.node.raise(request), fenced_outcome).await
     }
 
     fn can_share(&self) -> bool {
@@ -274,7 +296,8 @@ impl LockBackend for MonitoredNode {
         self.node.can_annotate()
     }
 
-    /// Its answer is not one to the lock: a node is well without it.
+    /// Stores a note without reporting the result to the monitor. Notes are optional, so a node that refuses
+    /// them is still healthy.
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
         self.node.annotate(request).await
     }
@@ -308,22 +331,23 @@ impl LockBackend for MonitoredNode {
     }
 }
 
-/// A request under way. When it is dropped without an answer, it has timed out.
+/// A guard for a request in flight. The lock manager drops a request's future when it times out, so dropping
+/// this guard without a reply records a timeout.
 struct PendingRequest<'a> {
     node: &'a MonitoredNode,
-    verb: &'a str,
+    operation: &'a str,
     start: Instant,
     answered: bool,
 }
 
 impl<'a> PendingRequest<'a> {
-    fn new(node: &'a MonitoredNode, verb: &'a str, start: Instant) -> Self {
-        Self { node, verb, start, answered: false }
+    fn new(node: &'a MonitoredNode, operation: &'a str, start: Instant) -> Self {
+        Self { node, operation, start, answered: false }
     }
 
-    fn answered(mut self, answer: &NodeOutcome) {
+    fn complete(mut self, answer: &NodeOutcome) {
         self.answered = true;
-        self.node.monitor.answered(self.node.position, self.verb, self.start.elapsed(), answer);
+        self.node.monitor.record_reply(self.node.position, self.operation, self.start.elapsed(), answer);
     }
 }
 
@@ -332,24 +356,27 @@ impl Drop for PendingRequest<'_> {
         if !self.answered {
             let took = self.start.elapsed();
             let answer = NodeOutcome::Failed(self.node.timed_out(took));
-            self.node.monitor.answered(self.node.position, self.verb, took, &answer);
+            self.node.monitor.record_reply(self.node.position, self.operation, took, &answer);
         }
     }
 }
 
-fn granted(reply: &AcquireReply) -> NodeOutcome {
+fn acquire_outcome(reply: &AcquireReply) -> NodeOutcome {
     match reply {
         AcquireReply::Granted => NodeOutcome::Granted,
         _ => NodeOutcome::Refused,
     }
 }
 
-fn counted(reply: &FencedReply) -> NodeOutcome {
+fn fenced_outcome(reply: &FencedReply) -> NodeOutcome {
     match reply {
         FencedReply::Granted { .. } => NodeOutcome::Granted,
         _ => NodeOutcome::Refused,
     }
 }
 
+/// The number of consecutive failures after which a node counts as failing. A single failure may only mean
+/// that the server closed an idle connection, in which case the request is sent again.
+const FAILURE_THRESHOLD: usize = 2;
 const RELEASE: &str = "release";
 const NO_ANSWER: &str = "no answer yet";

@@ -1,5 +1,6 @@
-//! What `redlock status` reports of one node: whether it would vote, what its server is, and what endangers
-//! locks there.
+//! Builds the part of the `redlock status` report that describes one node. From the collected facts, it works
+//! out whether the node would vote for a new lock, and which properties of the server put locks at risk. The
+//! result can be formatted as text or JSON.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,18 +11,18 @@ use serde_json::{Value, json};
 
 use crate::output::readable;
 
-/// What was learnt about a node.
+/// The information that `redlock status` has collected about one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Facts {
     pub(crate) name: String,
-    /// Whether it answers.
+    /// The result of checking that the node replies at all.
     pub(crate) answered: Result<(), BackendError>,
-    /// Whether it accepts writes, as far as the user may write.
+    /// The result of the trial write, which shows whether the node would store a lock.
     pub(crate) writes: Result<TrialWrite, BackendError>,
     pub(crate) server: Option<Arc<ServerInfo>>,
     pub(crate) uptime: Result<Duration, BackendError>,
     pub(crate) skew: Option<Skew>,
-    /// The node before it that leads to the same server.
+    /// The name of an earlier node in the list that points to the same server, if there is one.
     pub(crate) same_as: Option<String>,
 }
 
@@ -29,20 +30,21 @@ pub(crate) struct Facts {
 #[derive(Clone, Debug)]
 pub(crate) enum TrialWrite {
     Accepted,
-    /// The user may not write the trial key, so it is unknown whether the server accepts writes.
+    /// The Redis user is not allowed to write the trial key, so it is unknown whether the server accepts
+    /// writes.
     Rejected(BackendError),
 }
 
-/// By how much a server's time of day differs from the local one.
+/// The estimated difference between a server's wall clock and the local wall clock.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Skew {
-    /// In ms; positive when the server's is later.
+    /// How far the server's clock is ahead, in milliseconds. The value is negative if the clock is behind.
     ahead: f64,
-    /// The true one differs by so many ms at most.
+    /// The maximum error of the estimate in milliseconds, which is half the round-trip time.
     bound: f64,
 }
 
-/// One node's line.
+/// The facts about one node, with the conclusions drawn from them.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeReport {
     facts: Facts,
@@ -54,35 +56,37 @@ pub(crate) struct NodeReport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Vote {
     Votes,
-    /// After this time.
+    /// The server started recently, and the restart guard keeps it from voting for this much longer.
     Later(Duration),
-    /// Time helps, or the network.
+    /// The node cannot vote because of a problem that may go away by itself, such as a network outage.
     Fails(String),
-    /// Only a change of the configuration helps.
+    /// The node cannot vote until its configuration is changed.
     Rejected(String),
 }
 
 impl Skew {
-    /// `wall` is the local time since the Unix epoch when the answer came.
+    /// Estimates the skew, assuming that the server read its clock halfway through the round trip. `wall` is
+    /// the local time since the Unix epoch at which the reply arrived.
     pub(crate) fn new(clock: &ServerClock, wall: Duration) -> Self {
-        let half = clock.answered.saturating_duration_since(clock.asked) / 2;
+        let half_rtt = clock.answered.saturating_duration_since(clock.asked) / 2;
         let ms = |time: Duration| time.as_secs_f64() * 1_000.0;
-        let local = wall.saturating_sub(half);
+        let local = wall.saturating_sub(half_rtt);
         let ahead = match clock.since_epoch.checked_sub(local) {
             Some(ahead) => ms(ahead),
             None => -ms(local - clock.since_epoch),
         };
-        Self { ahead, bound: ms(half) }
+        Self { ahead, bound: ms(half_rtt) }
     }
 
-    /// More than the trip explains, and more than clients tolerate.
+    /// Returns whether the skew exceeds `MAX_SKEW_MS` even after allowing for the measurement error.
     fn is_large(self) -> bool {
-        self.ahead.abs() - self.bound > MAX_SKEW
+        self.ahead.abs() - self.bound > MAX_SKEW_MS
     }
 }
 
 impl NodeReport {
-    /// `max_ttl` is the longest TTL of the lock managers, if they have a guard.
+    /// Evaluates the facts about a node. `max_ttl` is the restart guard setting of the clients, if they use
+    /// one.
     pub(crate) fn new(facts: Facts, max_ttl: Option<Duration>) -> Self {
         let vote = vote(&facts, max_ttl);
         let mut warnings = Vec::new();
@@ -114,12 +118,12 @@ impl NodeReport {
         &self.facts.name
     }
 
-    /// Whether there is nothing to do about it.
-    pub(crate) fn is_well(&self) -> bool {
+    /// Returns whether the node can vote and has no warnings.
+    pub(crate) fn is_healthy(&self) -> bool {
         self.vote == Vote::Votes && self.warnings.is_empty()
     }
 
-    /// One line for the node, and one for each warning.
+    /// Formats the report as one line for the node, followed by one line for each warning.
     pub(crate) fn text(&self) -> String {
         let mut parts = Vec::new();
         if let (Ok(()), Some(server)) = (&self.facts.answered, &self.facts.server) {
@@ -181,6 +185,7 @@ impl Vote {
     }
 }
 
+/// Decides whether the node would vote for a new lock, given the restart guard setting `max_ttl`.
 fn vote(facts: &Facts, max_ttl: Option<Duration>) -> Vote {
     let failed = |error: &BackendError| {
         let reason = NodeOutcome::Failed(error.clone()).to_string();
@@ -204,8 +209,9 @@ fn role(server: &ServerInfo) -> Option<&'static str> {
     })
 }
 
-/// In ms: clients propose fencing tokens by their clocks, and a node accepts a second more than its own.
-const MAX_SKEW: f64 = 1_000.0;
+/// The largest clock skew that does not cause a warning. Clients propose fencing tokens based on their wall
+/// clocks, and a node caps a proposal at one second ahead of its own clock.
+const MAX_SKEW_MS: f64 = 1_000.0;
 
 #[cfg(test)]
 mod tests {
@@ -237,7 +243,8 @@ mod tests {
         }
     }
 
-    fn with(change: impl FnOnce(&mut Facts, &mut ServerInfo)) -> Facts {
+    /// Returns the facts of a healthy node after applying `change` to them.
+    fn facts_with(change: impl FnOnce(&mut Facts, &mut ServerInfo)) -> Facts {
         let mut facts = facts();
         let mut server = facts.server.take().as_deref().cloned().unwrap_or_default();
         change(&mut facts, &mut server);
@@ -245,54 +252,59 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_one_line_and_one_for_each_warning() {
+    fn text_report_has_one_line_per_node_and_per_warning() {
         let report = NodeReport::new(facts(), None);
         let expected = "a:6379: redis 7.0.15, primary, up 1h, append-only file, noeviction, votes, clock -1.2ms \
                         (within 0.5ms)\n";
         assert_eq!(report.text(), expected);
-        assert!(report.is_well());
-        let promoted = with(|_, server| {
+        assert!(report.is_healthy());
+        let promoted = facts_with(|_, server| {
             server.was_promoted = Some(true);
             server.is_persistent = Some(false);
         });
         let report = NodeReport::new(promoted, None);
         assert_eq!((report.text().lines().count(), report.warnings.len()), (3, 2), "{}", report.text());
-        assert!(report.text().contains(", promoted replica, ") && !report.is_well());
+        assert!(report.text().contains(", promoted replica, ") && !report.is_healthy());
     }
 
     #[test]
-    fn a_node_votes_unless_it_fails_shares_its_server_or_is_within_its_guard() {
+    fn failing_duplicate_or_recently_restarted_nodes_cannot_vote() {
         use BackendErrorKind::{Indeterminate, Rejected, Transient};
 
-        let young = with(|facts, _| facts.uptime = Ok(MAX_TTL - Duration::from_secs(12)));
+        let young = facts_with(|facts, _| facts.uptime = Ok(MAX_TTL - Duration::from_secs(12)));
         assert_eq!(vote(&young, Some(MAX_TTL)), Vote::Later(Duration::from_secs(12)));
         assert_eq!(vote(&young, None), Vote::Votes);
-        let old = with(|facts, _| facts.uptime = Ok(MAX_TTL));
+        let old = facts_with(|facts, _| facts.uptime = Ok(MAX_TTL));
         assert_eq!(vote(&old, Some(MAX_TTL)), Vote::Votes);
-        let hidden = with(|facts, _| facts.uptime = Err(error(Rejected)));
+        let hidden = facts_with(|facts, _| facts.uptime = Err(error(Rejected)));
         assert_eq!(vote(&hidden, Some(MAX_TTL)), Vote::Rejected("rejected: no".to_owned()));
         assert_eq!(vote(&hidden, None), Vote::Votes);
-        let down = with(|facts, _| facts.answered = Err(error(Indeterminate)));
+        let down = facts_with(|facts, _| facts.answered = Err(error(Indeterminate)));
         assert_eq!(vote(&down, None), Vote::Fails("indeterminate: no".to_owned()));
-        let full = with(|facts, _| facts.writes = Err(error(Transient)));
+        let full = facts_with(|facts, _| facts.writes = Err(error(Transient)));
         assert_eq!(vote(&full, Some(MAX_TTL)), Vote::Fails("transient: no".to_owned()));
-        let same = with(|facts, _| facts.same_as = Some("b".to_owned()));
+        let same = facts_with(|facts, _| facts.same_as = Some("b".to_owned()));
         assert_eq!(vote(&same, Some(MAX_TTL)), Vote::Rejected("rejected: the same server as b".to_owned()));
     }
 
+    /// The restart guard makes a server without persistence safe, so `max_ttl` removes that warning.
     #[test]
-    fn with_a_guard_a_node_may_forget_and_one_that_hides_what_it_is_gets_a_warning() {
-        let forgets = with(|_, server| server.is_persistent = Some(false));
-        assert_eq!(NodeReport::new(forgets.clone(), None).warnings.len(), 1);
-        assert!(NodeReport::new(forgets, Some(MAX_TTL)).is_well());
-        let hides = Facts { server: None, ..facts() };
-        assert_eq!(NodeReport::new(hides, None).warnings.len(), 1);
+    fn status_warns_about_unknown_role_and_unguarded_lack_of_persistence() {
+        let not_persistent = facts_with(|_, server| server.is_persistent = Some(false));
+        assert_eq!(NodeReport::new(not_persistent.clone(), None).warnings.len(), 1);
+        assert!(NodeReport::new(not_persistent, Some(MAX_TTL)).is_healthy());
+        let unknown_role = Facts { server: None, ..facts() };
+        assert_eq!(NodeReport::new(unknown_role, None).warnings.len(), 1);
         let down = Facts { answered: Err(error(BackendErrorKind::Indeterminate)), server: None, ..facts() };
-        assert_eq!(NodeReport::new(down, None).warnings, [""; 0], "its failure says it all");
+        assert_eq!(
+            NodeReport::new(down, None).warnings,
+            [""; 0],
+            "an unreachable node needs no extra warning"
+        );
     }
 
     #[test]
-    fn a_skew_is_known_within_half_a_trip() {
+    fn clock_skew_is_estimated_within_half_the_round_trip_time() {
         let asked = Instant::now();
         let answered = asked + Duration::from_millis(20);
         let skew = |since_epoch, wall| {
@@ -307,8 +319,8 @@ mod tests {
     }
 
     #[test]
-    fn the_json_has_the_same_facts() {
-        let young = with(|facts, _| facts.uptime = Ok(MAX_TTL - Duration::from_secs(12)));
+    fn json_report_includes_vote_uptime_role_and_clock_skew() {
+        let young = facts_with(|facts, _| facts.uptime = Ok(MAX_TTL - Duration::from_secs(12)));
         let json = NodeReport::new(young, Some(MAX_TTL)).json();
         assert_eq!(json["votes"], false);
         assert_eq!(json["votes_in_seconds"], 12.0);

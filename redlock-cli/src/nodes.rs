@@ -1,4 +1,6 @@
-//! Nodes, from the arguments or the environment.
+//! Creates the Redis backends from the `--node` options or, if there are none, from `REDLOCK_NODES`. The
+//! module splits the list into addresses and checks each address for common mistakes. An address may contain
+//! a password, so error messages identify it by its position and never quote it.
 
 use std::{env, net::Ipv6Addr};
 
@@ -10,71 +12,81 @@ use redlock_redis_rs::{
 #[cfg(feature = "tls")]
 use crate::tls;
 use crate::{
+    address::{host_and_port, is_url, scheme_and_address},
     arguments,
     exit::{Failure, USAGE},
     output::Output,
 };
 
-/// The nodes that the arguments or the environment name.
+/// Creates a backend for each node in the arguments or the environment, using the TLS options if any were
+/// given.
 pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<RedisBackend>, Failure> {
-    let listed = match env::var(VARIABLE) {
-        Ok(listed) => listed,
-        // The arguments take precedence, so it does not matter beside them.
+    let env_value = match env::var(NODES_VARIABLE) {
+        Ok(env_value) => env_value,
+        // `--node` overrides the variable, so an invalid value is an error only if there is no `--node`.
         Err(env::VarError::NotUnicode(_)) if nodes.urls.is_empty() => {
-            return Err(Failure::new(USAGE, format!("{VARIABLE} is not valid UTF-8")));
+            return Err(Failure::new(USAGE, format!("{NODES_VARIABLE} is not valid UTF-8")));
         }
         Err(_) => String::new(),
     };
     if nodes.urls.is_empty()
-        && let Some(line) = listed.lines().position(comment_hides_address)
+        && let Some(line) = env_value.lines().position(comment_hides_address)
     {
         output.print(format!(
-            "warning: {VARIABLE}: a `#` in line {} comments out the rest of the line, including the nodes \
-             that follow it; remove the disabled node, or put each node on its own line",
+            "warning: {NODES_VARIABLE}: a `#` in line {} comments out the rest of the line, including \
+             the nodes that follow it; remove the disabled node, or put each node on its own line",
             line + 1
         ));
     }
     #[cfg(feature = "tls")]
     if let Some(certificates) = tls::certificates(nodes)? {
-        return open_given(&nodes.urls, &listed, |url| tls::open(url, certificates.clone(), nodes));
+        return open_list(&nodes.urls, &env_value, |url| tls::open(url, certificates.clone(), nodes));
     }
-    open_given(&nodes.urls, &listed, |url| RedisBackend::open(url))
+    open_list(&nodes.urls, &env_value, |url| RedisBackend::open(url))
 }
 
-/// The nodes that are given; when there are none, those that are listed.
-pub(crate) fn open_given(
-    given: &[String],
-    listed: &str,
+/// Creates a backend with `open` for each address in the `--node` values. If there are no such values, the
+/// addresses come from `env_value`, the value of `REDLOCK_NODES`.
+pub(crate) fn open_list(
+    node_options: &[String],
+    env_value: &str,
     open: impl Fn(&str) -> Result<RedisBackend, OpenError>,
 ) -> Result<Vec<RedisBackend>, Failure> {
-    let (urls, from, how_to_separate): (Vec<&str>, _, _) = if given.is_empty() {
-        (listed.lines().flat_map(addresses).collect(), VARIABLE, "separate nodes with commas or spaces")
+    let (urls, source, how_to_separate): (Vec<&str>, _, _) = if node_options.is_empty() {
+        (
+            env_value.lines().flat_map(addresses).collect(),
+            NODES_VARIABLE,
+            "separate nodes with commas or spaces",
+        )
     } else {
-        let urls = given.iter().flat_map(|value| split_option(value, &open)).collect();
+        let urls = node_options.iter().flat_map(|value| split_option(value, &open)).collect();
         (urls, "--node", "separate nodes with commas, or repeat --node for each")
     };
     if urls.is_empty() {
         return Err(Failure::new(
             USAGE,
-            format!("no servers were given; pass --node URL, or set {VARIABLE}"),
+            format!("no servers were given; pass --node URL, or set {NODES_VARIABLE}"),
         ));
     }
-    let may_be_cut =
-        listed.contains('@') || given.iter().any(|value| value.contains('@') && value.contains(','));
-    let hint = if may_be_cut { ENCODE } else { "" };
+    let may_have_split_password = env_value.contains('@')
+        || node_options.iter().any(|value| value.contains('@') && value.contains(','));
+    let hint = if may_have_split_password { ENCODING_HINT } else { "" };
     let open_next = |(position, url): (usize, &&str)| {
-        // The URL itself may contain a password, or be a part of one that a separator has cut.
-        let wrong =
-            |error: &str| Failure::new(USAGE, format!("{from}: entry {}: {error}{hint}", position + 1));
+        // Report only the entry's position. The entry may contain a password, or be a piece of a password
+        // that was split at a comma or a space.
+        let invalid_entry =
+            |error: &str| Failure::new(USAGE, format!("{source}: entry {}: {error}{hint}", position + 1));
         if url.starts_with(['"', '\'']) {
-            return Err(Failure::new(USAGE, format!("{from}: entry {}: {QUOTED}", position + 1)));
+            return Err(Failure::new(USAGE, format!("{source}: entry {}: {QUOTED_MESSAGE}", position + 1)));
         }
         match open_one(url, &open) {
             Err(error @ OpenError::Url(InvalidUrl::Unencoded)) if url.contains('@') => {
-                Err(wrong(&error.to_string()))
+                Err(invalid_entry(&error.to_string()))
             }
-            _ if !is_host(url) => Err(wrong(&format!("{NO_HOST}; {how_to_separate}"))),
-            opened => opened.map_err(|error| wrong(&error.to_string())),
+            _ if !has_valid_host(url) => {
+                Err(invalid_entry(&format!("{INVALID_HOST_MESSAGE}; {how_to_separate}")))
+            }
+            opened => opened.map_err(|error| invalid_entry(&error.to_string())),
         }
     };
     urls.iter().enumerate().map(open_next).collect()
@@ -85,17 +97,18 @@ pub(crate) fn open_given(
 fn split_option(value: &str, open: impl Fn(&str) -> Result<RedisBackend, OpenError>) -> Vec<&str> {
     let value = value.trim_start_matches(BYTE_ORDER_MARK);
     let has_second_url = value.split(',').skip(1).any(is_url);
-    if !value.contains(',') || (!has_second_url && is_host(value) && open_one(value, open).is_ok()) {
+    if !value.contains(',') || (!has_second_url && has_valid_host(value) && open_one(value, open).is_ok()) {
         return vec![value];
     }
     value.split(',').map(str::trim).collect()
 }
 
-/// Returns the addresses in one line of the variable. A word that begins with `#` starts a comment.
+/// Returns the addresses in one line of `REDLOCK_NODES`. A word that begins with `#` starts a comment.
 fn addresses(line: &str) -> impl Iterator<Item = &str> {
     words(line).take_while(|word| !word.starts_with('#'))
 }
 
+/// Splits one line of `REDLOCK_NODES` at commas and whitespace.
 fn words(line: &str) -> impl Iterator<Item = &str> {
     let line = line.trim_start_matches(BYTE_ORDER_MARK);
     line.split(|letter: char| letter == ',' || letter.is_whitespace()).filter(|word| !word.is_empty())
@@ -104,7 +117,8 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
 /// Returns whether a `#` that disables one node in the middle of a line also hides a later node, as in
 /// `a,#b,c`.
 fn comment_hides_address(line: &str) -> bool {
-    // Without a port or a scheme, a host name can only be told from prose if the line has no spaces.
+    // A bare host name looks like any word of an ordinary comment. So if the line contains spaces, only words
+    // with a port or a scheme count as addresses.
     let has_spaces = line.trim().contains(char::is_whitespace);
     let is_address = |word: &str| !has_spaces || is_url(word) || host_and_port(word).1.is_some();
     let before = addresses(line).count();
@@ -114,25 +128,7 @@ fn comment_hides_address(line: &str) -> bool {
         && comment.any(|word| !word.starts_with('#') && is_address(word))
 }
 
-/// Returns whether `word` begins with the scheme of a Redis URL.
-pub(crate) fn is_url(word: &str) -> bool {
-    let is_redis = |scheme: &str| ["redis", "valkey", "unix"].iter().any(|known| scheme.starts_with(known));
-    word.trim_start().split_once("://").is_some_and(|(scheme, _)| is_redis(scheme))
-}
-
-/// Splits a URL or a `host:port` address into its host and its port, without validating it.
-pub(crate) fn host_and_port(url: &str) -> (&str, Option<u16>) {
-    let (_, address) = scheme_and_address(url);
-    let split = address.rsplit_once(':').and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
-    split.unwrap_or((address, None))
-}
-
-fn scheme_and_address(url: &str) -> (&str, &str) {
-    let (scheme, rest) = url.trim().split_once("://").unwrap_or(("", url.trim()));
-    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
-    (scheme, authority.rsplit('@').next().unwrap_or_default())
-}
-
+/// Opens a single entry, which is either a URL or a `host:port` address.
 fn open_one(
     url: &str,
     open: impl Fn(&str) -> Result<RedisBackend, OpenError>,
@@ -140,34 +136,36 @@ fn open_one(
     if url.contains("://") {
         open(url)
     } else if url.contains('@') {
-        // An address with a user has to be a URL. So the rest of a password after a comma is not mistaken for
-        // a node.
+        // Require a scheme if the address has credentials. Otherwise, when a URL is split at a comma in its
+        // password, the second half would be accepted as a node.
         Err(InvalidUrl::Scheme.into())
     } else {
         open(&format!("redis://{url}"))
     }
 }
 
-/// Whether the address has only characters of hosts and ports. Quotes and other separators that a list may
-/// have would be looked up as a part of a name, and so would an option behind an URL.
-fn is_host(url: &str) -> bool {
+/// Returns whether the URL's scheme and address contain only valid characters and brackets.
+///
+/// Without this check, a stray quote, an unsupported list separator or an option after the URL would become
+/// part of the host name, and the mistake would only show up as a failed DNS lookup.
+fn has_valid_host(url: &str) -> bool {
     let (scheme, address) = scheme_and_address(url);
-    let is_known = |letter: char| letter.is_ascii_alphanumeric() || "+-._:[]%".contains(letter);
-    let is_whole = match address.strip_prefix('[').map(|rest| rest.split_once(']')) {
-        // With the interface behind a `%`, if it has one.
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || "+-._:[]%".contains(letter);
+    let is_well_formed = match address.strip_prefix('[').map(|rest| rest.split_once(']')) {
+        // An IPv6 address may end with a zone ID, as in `fe80::1%eth0`.
         Some(Some((host, _))) => host.split('%').next().is_some_and(|host| host.parse::<Ipv6Addr>().is_ok()),
         Some(None) => false,
         None => !address.contains(']') && !address.starts_with('-'),
     };
-    is_whole && scheme.chars().chain(address.chars()).all(is_known)
+    is_well_formed && scheme.chars().chain(address.chars()).all(is_allowed)
 }
 
-const VARIABLE: &str = "REDLOCK_NODES";
+const NODES_VARIABLE: &str = "REDLOCK_NODES";
 /// Some editors write this character at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: char = '\u{feff}';
-const NO_HOST: &str = "the address contains invalid characters or brackets";
-const QUOTED: &str = "the address begins with a quotation mark; remove the quotes \
+const INVALID_HOST_MESSAGE: &str = "the address contains invalid characters or brackets";
+const QUOTED_MESSAGE: &str = "the address begins with a quotation mark; remove the quotes \
      (`docker --env-file` keeps them as part of the value)";
-/// For a list that contains a user or a password.
-const ENCODE: &str =
+/// The hint that is appended to an error if the node list appears to contain credentials.
+const ENCODING_HINT: &str =
     "; in a user name or password, commas, spaces and any of /?#@:% must be percent-encoded (%2C, %20, ...)";

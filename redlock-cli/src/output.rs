@@ -1,4 +1,6 @@
-//! Messages, on standard error.
+//! Prints reports on standard output and messages on standard error. Messages go through a bounded queue to a
+//! dedicated thread, so that a full pipe never blocks the caller. The module also formats times and durations
+//! for these messages.
 
 use std::{
     fmt,
@@ -8,96 +10,100 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::exit::{Failure, NOT_WRITTEN};
+use crate::exit::{Failure, WRITE_FAILED};
 
-/// Prints to standard output. A reader that has gone away is no reason to fail.
+/// Writes `text` to standard output. A broken pipe is not an error, because a reader such as `head` may exit
+/// early.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            Err(Failure::new(NOT_WRITTEN, format!("cannot write to standard output: {error}")))
+            Err(Failure::new(WRITE_FAILED, format!("cannot write to standard output: {error}")))
         }
         _ => Ok(()),
     }
 }
 
-/// Prints messages on a thread of its own: a reader that does not read must not delay what extends the lock,
-/// or what stops the command.
+/// Prints messages to standard error from a background thread. Writing blocks if the reader of standard error
+/// stops reading, and that must not delay extending the lock or stopping the command.
 #[derive(Clone, Debug)]
 pub(crate) struct Output {
     verbose: bool,
-    /// Unless the system has not started the thread.
-    lines: Option<SyncSender<Line>>,
+    /// The queue to the printing thread. It is `None` if the thread could not be started, in which case
+    /// messages are written directly.
+    lines: Option<SyncSender<PrintRequest>>,
 }
 
-enum Line {
+/// A request to the printing thread.
+enum PrintRequest {
     Message(String),
-    End(SyncSender<()>),
+    /// Asks the thread to reply on this channel once it has printed all earlier messages.
+    Flush(SyncSender<()>),
 }
 
 impl Output {
     pub(crate) fn new(verbose: bool) -> Self {
-        let (lines, queue) = sync_channel(MAX_WAITING);
+        let (lines, queue) = sync_channel(MAX_QUEUED_MESSAGES);
         let printing = thread::Builder::new().spawn(move || print_all(&queue));
         Self { verbose, lines: printing.is_ok().then_some(lines) }
     }
 
     pub(crate) fn print(&self, message: impl fmt::Display) {
         match &self.lines {
-            // What does not fit into the queue is left out.
-            Some(lines) => drop(lines.try_send(Line::Message(message.to_string()))),
+            // If the queue is full, drop the message instead of blocking the caller.
+            Some(lines) => drop(lines.try_send(PrintRequest::Message(message.to_string()))),
             None => write(&message.to_string()),
         }
     }
 
-    /// Prints it with `--verbose`.
+    /// Prints the message only if `--verbose` was given.
     pub(crate) fn verbose(&self, message: impl FnOnce() -> String) {
         if self.verbose {
             self.print(message());
         }
     }
 
-    /// Prints it, and returns the exit code.
-    pub(crate) fn failed(&self, failure: &Failure) -> u8 {
+    /// Prints the failure's message and returns its exit code.
+    pub(crate) fn report_failure(&self, failure: &Failure) -> u8 {
         self.print(&failure.message);
         failure.code
     }
 
-    /// Waits until everything has been printed, but not forever.
+    /// Waits until all queued messages have been printed, but for at most `FLUSH_TIMEOUT`.
     pub(crate) fn finish(&self) {
-        let (end, ended) = sync_channel(1);
-        if self.lines.as_ref().is_some_and(|lines| lines.try_send(Line::End(end)).is_ok()) {
-            let _ = ended.recv_timeout(PATIENCE);
+        let (ack, flushed) = sync_channel(1);
+        if self.lines.as_ref().is_some_and(|lines| lines.try_send(PrintRequest::Flush(ack)).is_ok()) {
+            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
 
-/// In UTC, to the second.
-pub(crate) fn time_of_day() -> impl fmt::Display {
+/// Returns the current wall clock time as an RFC 3339 timestamp in UTC, without fractions of a second.
+pub(crate) fn utc_timestamp() -> impl fmt::Display {
     humantime::format_rfc3339_seconds(SystemTime::now())
 }
 
 fn write(message: &str) {
-    // There is no other place to report that standard error is gone.
-    let _ = io::stderr().write_all(named(message).as_bytes());
+    // Ignore a write error, because standard error is the only place where it could be reported.
+    let _ = io::stderr().write_all(with_program_prefix(message).as_bytes());
 }
 
-fn print_all(lines: &Receiver<Line>) {
+fn print_all(lines: &Receiver<PrintRequest>) {
     while let Ok(line) = lines.recv() {
         match line {
-            Line::Message(message) => write(&message),
-            Line::End(end) => drop(end.send(())),
+            PrintRequest::Message(message) => write(&message),
+            PrintRequest::Flush(ack) => drop(ack.send(())),
         }
     }
 }
 
-/// The message with the program's name before each of its lines: whoever reads it may not know who has
-/// written it.
-fn named(message: &str) -> String {
+/// Prefixes each line of the message with `redlock: `. The user's command writes to the same standard error,
+/// so readers need to know which program a line came from.
+fn with_program_prefix(message: &str) -> String {
     message.lines().map(|line| format!("redlock: {line}\n")).collect()
 }
 
-/// A duration as people read it: three digits are enough.
+/// Formats a duration for people to read, rounded down to about three significant digits.
 pub(crate) fn readable(duration: Duration) -> String {
     let unit = match duration {
         _ if duration < Duration::from_millis(1) => Duration::from_micros(1),
@@ -109,15 +115,15 @@ pub(crate) fn readable(duration: Duration) -> String {
     humantime::format_duration(unit * units).to_string()
 }
 
-const MAX_WAITING: usize = 1_024;
-const PATIENCE: Duration = Duration::from_secs(1);
+const MAX_QUEUED_MESSAGES: usize = 1_024;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_units_and_few_digits() {
+    fn durations_are_printed_with_units_and_rounded_down() {
         for (micros, expected) in [
             (0, "0s"),
             (412, "412us"),

@@ -1,5 +1,6 @@
-//! Decides which processes belong to a job, and stops them. The supervisor and the watchdog both use this
-//! module, so they stop the same processes in the same way.
+//! Decides which processes belong to a job (the user's command and the processes that it starts), and stops
+//! them. The supervisor and the watchdog both use this module, so they stop the same processes in the same
+//! way.
 //!
 //! A job consists of the command's process group, the orphans that the command has left in the session of
 //! `redlock run`, and all of their descendants. An orphan in another session is a daemon and does not belong
@@ -23,14 +24,14 @@ use tokio::time::sleep;
 
 use crate::processes::{self, ProcessId, Stat, now};
 
-/// Identifies a job. The supervisor sends it to the watchdog.
+/// The information needed to find the processes of a job. The supervisor sends it to the watchdog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Job {
     /// The command's process group, or only its process with `--foreground`.
     pub(crate) command: Target,
     /// The command's start time in clock ticks. Older processes cannot be its descendants.
     pub(crate) start: u64,
-    /// The prefix of the lock's token, which the command's descendants inherit in [`HOLDERS`].
+    /// The prefix of the lock's token, which the command's descendants inherit in `REDLOCK_HOLDERS`.
     pub(crate) holder: String,
 }
 
@@ -42,14 +43,18 @@ pub(crate) struct ProcessTree {
     supervisor: Option<Stat>,
     /// The watchdog is a child of the supervisor too, but it is not part of the job.
     pub(crate) watchdog: Option<Pid>,
-    /// Every process that a scan has found in the job. A member remains one after it loses its parent.
+    /// Every process that a scan has found in the job. A process stays in this set even after its parent
+    /// exits.
     pub(crate) members: BTreeSet<ProcessId>,
+    /// The orphans that were classified as daemons, and that are therefore not stopped with the job.
     daemons: BTreeSet<ProcessId>,
-    /// Whether any part of the job has been sent SIGTERM. From then on, no orphan becomes a daemon.
+    /// Whether any part of the job has been sent SIGTERM. From then on, new orphans count as members instead
+    /// of daemons, because the signal may have killed their parents.
     is_ending: bool,
     /// Whether the whole job has been sent SIGTERM.
     pub(crate) is_terminated: bool,
-    /// The groups that still have a running member, beginning with the command's.
+    /// The process groups and single processes to signal in order to reach every running member. The
+    /// command's own group comes first.
     targets: Vec<Target>,
     /// The mask of the signals that every running process in the command's group ignores.
     ignored: u64,
@@ -88,8 +93,9 @@ impl ProcessTree {
         let masks = in_group().filter(|process| !process.is_dead).map(|process| process.ignored);
         let ignored = masks.reduce(|all, mask| all & mask);
         self.ignored = ignored.unwrap_or(0);
-        // Zombies still accept signals, so only `/proc` can show that a group has nothing else. It cannot if
-        // it hides the processes of other users, such as process 1.
+        // A group of zombies still accepts signals, so only `/proc` can show that all its processes have
+        // exited. Do not trust `/proc` if PID 1 is invisible, because it then hides the processes of other
+        // users.
         let only_zombies = ignored.is_none() && in_group().next().is_some() && processes::stat(1).is_some();
         let running = all.iter().filter(|process| !process.is_dead && self.members.contains(&process.id));
         let others = running.filter(|process| process.group != group.as_raw_pid());
@@ -98,14 +104,18 @@ impl ProcessTree {
         self.targets = own.into_iter().chain(others.into_iter().filter_map(Target::from_raw)).collect();
     }
 
-    /// Returns the argument of kill(2) that reaches a member. That is the member's group, which also covers
-    /// children forked since the scan, unless the member has joined the supervisor's group.
+    /// Returns the `pid` argument for kill(2) that reaches `member`.
+    ///
+    /// Normally this is the member's process group, which also covers children forked since the scan. A
+    /// member that has joined the supervisor's group is signalled individually, so that the supervisor is not
+    /// hit too.
     fn target_id(&self, member: &Stat) -> i32 {
-        let is_shared = self.supervisor.is_some_and(|supervisor| supervisor.group == member.group);
-        if is_shared { member.id.pid } else { -member.group }
+        let in_supervisor_group = self.supervisor.is_some_and(|supervisor| supervisor.group == member.group);
+        if in_supervisor_group { member.id.pid } else { -member.group }
     }
 
-    /// Applies the rule of this module to a list of all processes.
+    /// Adds the processes in `all` that belong to the job to `members`. The module documentation gives the
+    /// rules.
     fn add_members(&mut self, all: &[Stat]) {
         let Some(supervisor) = self.supervisor else { return };
         let supervisor_exists = all.iter().any(|process| process.id == supervisor.id);
@@ -122,7 +132,7 @@ impl ProcessTree {
                 || is_adopted && (in_session || self.is_ending && !self.daemons.contains(&process.id))
                 || in_session
                     && new_parent == Some(process.parent)
-                    && processes::inherits(process.id, HOLDERS, &self.job.holder)
+                    && processes::inherits(process.id, HOLDERS_VARIABLE, &self.job.holder)
             {
                 found.push(process.id);
             } else if is_adopted {
@@ -137,7 +147,8 @@ impl ProcessTree {
         }
     }
 
-    /// Rules out the watchdog, and children that the supervisor inherited from a shell that `exec`ed it.
+    /// Returns `false` for processes that cannot be part of the job: the watchdog, and any process older than
+    /// the command. The supervisor can have such older children if a shell started it with `exec`.
     pub(crate) fn may_belong(&self, process: &Stat) -> bool {
         process.id.start >= self.job.start && Pid::from_raw(process.id.pid) != self.watchdog
     }
@@ -149,7 +160,7 @@ impl ProcessTree {
 
     /// Returns whether a process in the command's group may still be reacting to `signal`.
     pub(crate) fn may_be_handling(&self, signal: Signal) -> bool {
-        self.remaining() == Some(self.job.command) && self.ignored & processes::bit(signal) == 0
+        self.remaining() == Some(self.job.command) && self.ignored & processes::signal_bit(signal) == 0
     }
 
     /// Sends a signal to the command and its process group.
@@ -158,7 +169,8 @@ impl ProcessTree {
         self.job.command.signal(signal)
     }
 
-    /// Sends a signal to the whole job. A failure does not keep the signal from the other groups.
+    /// Sends a signal to the whole job. If signalling one group fails, the other groups are still signalled,
+    /// and the first error is returned.
     pub(crate) fn signal_all(&mut self, signal: Signal) -> Result<(), Errno> {
         self.is_ending |= signal == Signal::TERM;
         let results: Vec<_> = self.targets.iter().map(|target| target.signal(signal)).collect();
@@ -184,10 +196,10 @@ impl ProcessTree {
         self.wait_until(deadline, &mut reap).await;
         let mut give_up_at = None;
         while self.remaining().is_some() && give_up_at.is_none_or(|at| now() < at) {
-            // The first SIGKILL relies on the last scan, because the lock may expire during another scan.
+            // Send SIGKILL before scanning again, because a scan takes time and the lock is about to expire.
             let _ = self.signal_all(Signal::KILL);
-            give_up_at.get_or_insert(now() + AFTER_KILL);
-            sleep(MIN_PAUSE).await;
+            give_up_at.get_or_insert(now() + KILL_TIMEOUT);
+            sleep(MIN_SCAN_INTERVAL).await;
             reap();
             self.scan();
         }
@@ -198,7 +210,7 @@ impl ProcessTree {
     pub(crate) async fn wait_until(&mut self, deadline: Duration, mut reap: impl FnMut()) {
         let start = now();
         while self.remaining().is_some() {
-            sleep(pause(start).min(deadline.saturating_sub(now()))).await;
+            sleep(scan_interval(start).min(deadline.saturating_sub(now()))).await;
             if now() >= deadline {
                 return;
             }
@@ -208,10 +220,10 @@ impl ProcessTree {
     }
 }
 
-/// Returns the pause between two scans of a wait that began at `start`. The pause grows because a job may
-/// take hours to end, and every scan reads the whole process list.
-pub(crate) fn pause(start: Duration) -> Duration {
-    (now().saturating_sub(start) / 4).clamp(MIN_PAUSE, MAX_PAUSE)
+/// Returns how long to sleep before the next scan, in a wait that began at `start`. The interval grows over
+/// time, because a job may take hours to end and every scan reads the whole process list.
+pub(crate) fn scan_interval(start: Duration) -> Duration {
+    (now().saturating_sub(start) / 4).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL)
 }
 
 /// The recipient of a signal.
@@ -265,11 +277,11 @@ impl fmt::Display for Target {
 }
 
 /// The environment variable that lists the token prefix of every enclosing `redlock run`, innermost last.
-pub(crate) const HOLDERS: &str = "REDLOCK_HOLDERS";
-const MIN_PAUSE: Duration = Duration::from_millis(20);
-const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// How long processes may take to disappear after SIGKILL.
-const AFTER_KILL: Duration = Duration::from_secs(1);
+pub(crate) const HOLDERS_VARIABLE: &str = "REDLOCK_HOLDERS";
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_millis(500);
+/// How long to wait for processes to disappear after SIGKILL before giving up on them.
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -280,7 +292,8 @@ mod tests {
         Stat { id: ProcessId { pid, start }, parent, group: pid, session, is_dead: false, ignored: 0 }
     }
 
-    /// Returns the tree of command 10, which supervisor 2 in session 1 started at time 5.
+    /// Returns the tree for a command with PID 10 and start time 5. Its supervisor has PID 2 and is in
+    /// session 1.
     fn tree() -> ProcessTree {
         let job = Job { command: Target::from_raw(-10).unwrap(), start: 5, holder: String::new() };
         ProcessTree::new(job, Some(process(2, 1, 1, 1)))
@@ -292,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_excludes_daemons_older_children_and_the_watchdog() {
+    fn job_excludes_daemons_older_processes_and_the_watchdog() {
         let mut tree = tree();
         tree.watchdog = Pid::from_raw(11);
         let (supervisor, older, watchdog) = (process(2, 1, 1, 1), process(3, 2, 1, 4), process(11, 2, 1, 5));
@@ -307,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn membership_survives_the_parent_but_not_the_reuse_of_a_process_id() {
+    fn job_keeps_orphaned_members_but_ignores_reused_pids() {
         let mut tree = tree();
         assert_eq!(members(&mut tree, &[process(10, 2, 1, 5), process(12, 10, 12, 6)]), [10, 12]);
         assert_eq!(members(&mut tree, &[process(12, 1, 12, 6), process(11, 12, 12, 7)]), [12, 11]);

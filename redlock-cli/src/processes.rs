@@ -1,4 +1,6 @@
-//! Processes, as the system sees them: which are alive, and which this process has to reap.
+//! Provides low-level helpers for listing, adopting and reaping processes. Information about processes comes
+//! from `/proc` on Linux. On other systems, or if `/proc` belongs to another PID namespace, the lookups find
+//! no processes.
 
 use std::{fs, io, process::Command, sync::LazyLock, time::Duration};
 
@@ -7,8 +9,9 @@ use rustix::{
     time::{ClockId, clock_gettime},
 };
 
-/// The program that is running, even if its file was replaced or removed: `/proc` leads to the original.
-pub(crate) fn own_program() -> io::Result<Command> {
+/// Returns a `Command` that runs the current executable. Where `/proc/self/exe` exists, this works even if
+/// the file has been replaced or deleted since this process started.
+pub(crate) fn current_exe_command() -> io::Result<Command> {
     const RUNNING: &str = "/proc/self/exe";
     if fs::symlink_metadata(RUNNING).is_ok() {
         let mut command = Command::new(RUNNING);
@@ -18,17 +21,18 @@ pub(crate) fn own_program() -> io::Result<Command> {
     std::env::current_exe().map(Command::new)
 }
 
-/// Makes this process the parent of the processes that its children leave behind, where the system can
-/// (Linux): as long as it runs, no other process has to reap them.
+/// Makes this process a child subreaper on Linux, and does nothing elsewhere. Orphaned descendants then
+/// become children of this process instead of init, so this process can find and reap them.
 pub(crate) fn adopt_orphans() {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
 }
 
-/// Reaps the children that have died, except for those that other code waits for.
+/// Reaps all children that have exited, except for the processes in `waited_for`, whose exit status other
+/// code needs.
 pub(crate) fn reap_orphans(waited_for: &[Option<Pid>]) {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
-    // The list of all processes is long, and is read only when a child has died.
+    // Scanning `/proc` is slow, so first check whether any child has exited at all.
     if matches!(waitid(WaitId::All, options | WaitIdOptions::NOWAIT), Ok(Some(_))) {
         let dead = children().filter(|child| child.is_dead).filter_map(|child| Pid::from_raw(child.id.pid));
         for pid in dead.filter(|pid| !waited_for.contains(&Some(*pid))) {
@@ -37,19 +41,20 @@ pub(crate) fn reap_orphans(waited_for: &[Option<Pid>]) {
     }
 }
 
-/// Reaps the dead children of a group. Its leader must have been waited for.
+/// Reaps the exited children in a process group. The caller must already have waited for the group's leader,
+/// because this function would discard the leader's exit status.
 pub(crate) fn reap_group(group: Pid) {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
     while let Ok(Some(_)) = waitid(WaitId::Pgid(Some(group)), options) {}
 }
 
-/// The children of this process. Orphans are among them where the system lets it adopt them.
+/// Returns the children of this process, including any orphans that it has adopted.
 pub(crate) fn children() -> impl Iterator<Item = Stat> {
     let own = getpid().as_raw_pid();
     all().filter(move |stat| stat.parent == own)
 }
 
-/// All processes, if the system shows them.
+/// Returns all processes that are visible in `/proc`.
 pub(crate) fn all() -> impl Iterator<Item = Stat> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     entries.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?))
@@ -78,7 +83,8 @@ fn read_proc(pid: i32, file: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&content).into_owned())
 }
 
-/// Reads a clock that all processes share. On Linux, it keeps counting while the machine is suspended.
+/// Returns the time on a monotonic clock that all processes share. On Linux, the clock keeps counting while
+/// the machine is suspended.
 pub(crate) fn now() -> Duration {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     let clock = ClockId::Boottime;
@@ -88,22 +94,24 @@ pub(crate) fn now() -> Duration {
 }
 
 /// Returns the bit that stands for a signal in the masks of `/proc`.
-pub(crate) fn bit(signal: Signal) -> u64 {
+pub(crate) fn signal_bit(signal: Signal) -> u64 {
     1_u64.checked_shl(signal.as_raw().unsigned_abs().saturating_sub(1)).unwrap_or(0)
 }
 
-/// A process, whoever gets its number later.
+/// Identifies a process by its PID and its start time, so that a later process that reuses the PID is not
+/// mistaken for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ProcessId {
     pub(crate) pid: i32,
-    /// When it started, in ticks since the system did.
+    /// The start time of the process, in clock ticks since boot.
     pub(crate) start: u64,
 }
 
-/// Some fields of `/proc/PID/stat`.
+/// The fields of `/proc/PID/stat` that are needed to track a job's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stat {
     pub(crate) id: ProcessId,
+    /// Whether the process has exited and is only waiting to be reaped.
     pub(crate) is_dead: bool,
     pub(crate) parent: i32,
     pub(crate) group: i32,
@@ -140,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_parsed_whatever_the_name_of_its_program() {
+    fn proc_stat_parses_program_names_with_spaces_and_parentheses() {
         let id = ProcessId { pid: 17, start: 5300 };
         assert_eq!(zombie(1), Stat { id, is_dead: true, parent: 4, group: 5, session: 6, ignored: 6 });
         for line in ["", "17", "17 (a)", "17 (a) S", "17 (a) S 1", "17 (a) S x 2", "17 (a) S 1 2 3"] {
@@ -149,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn zombie_with_other_threads_is_alive() {
+    fn zombie_process_with_running_threads_counts_as_alive() {
         assert!(!zombie(2).is_dead);
     }
 }

@@ -1,4 +1,6 @@
-//! `redlock run`: a lock, and a command under it.
+//! Implements `redlock run`. This module builds the lock request from the options, acquires the lock while
+//! listening for signals, and hands the lock to the supervisor, which runs the command. While the run waits
+//! for the lock, a background task tells the user who holds it.
 
 use std::{
     env,
@@ -18,23 +20,24 @@ use crate::{
     exit::{Exit, Failure, OS_ERROR, USAGE},
     monitor, nodes,
     output::{Output, readable},
-    process_tree::HOLDERS,
+    process_tree::HOLDERS_VARIABLE,
     processes,
-    signals::{self, PASSED_ON, Signals, ends_a_wait},
-    status::{SHARED, named},
-    supervisor::{RESOURCES, Supervisor},
+    signals::{self, FORWARDED, Signals, requests_termination},
+    status::{SHARED_HOLDER, describe_holder},
+    supervisor::{RESOURCES_VARIABLE, Supervisor},
 };
 
-/// Runs the command under the lock. Returns the exit code.
+/// Acquires the lock, runs the command, and returns the exit code.
 pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure> {
-    check(arguments)?;
+    check_permits(arguments)?;
     let nodes = nodes::open(&arguments.nodes, output)?;
-    let waiting = Waiting::of(arguments, &nodes)
-        .map(|waiting| tokio::spawn(waiting.report(arguments.quiet, output.clone())));
+    let reporter = WaitReporter::for_run(arguments, &nodes)
+        .map(|reporter| tokio::spawn(reporter.report(arguments.quiet, output.clone())));
     let (redlock, monitor) = monitor::monitored(nodes.clone(), output, arguments.quiet, arguments.max_ttl)?;
-    let mut wanted = PASSED_ON.to_vec();
+    let mut wanted = FORWARDED.to_vec();
     if !arguments.foreground {
-        // In the foreground, the terminal stops the command as well.
+        // Handle Ctrl-Z only if the command has its own process group. With `--foreground`, the terminal
+        // suspends and resumes the command directly.
         wanted.extend([Signal::TSTP, Signal::CONT]);
     }
     let mut signals = Signals::listen(&wanted)
@@ -42,18 +45,18 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
     processes::adopt_orphans();
 
     let note = arguments.note();
-    let request = request(arguments, &redlock, note.as_deref());
-    monitor.warn(arguments.wait.is_none() && !arguments.no_wait);
-    let mut last_answers = LAST_ANSWERS;
+    let request = build_request(arguments, &redlock, note.as_deref());
+    monitor.set_quorum_reporting(arguments.wait.is_none() && !arguments.no_wait);
+    let mut drain_timeout = DRAIN_TIMEOUT;
     let acquired = acquire(request, arguments.waits(), &mut signals).await;
-    waiting.inspect(|waiting| waiting.abort());
+    reporter.inspect(|reporter| reporter.abort());
     let outcome = match acquired {
         Ok(lock) => {
-            monitor.warn(true);
+            monitor.set_quorum_reporting(true);
             report_acquired(&lock, output);
             monitor.acquired(lock.replies());
             let (monitor, redlock, nodes) = (&monitor, &redlock, &nodes);
-            let (names, grace) = (names(&lock, output), arguments.grace());
+            let (names, grace) = (names_for_environment(&lock, output), arguments.grace());
             let supervisor = Supervisor { arguments, output, monitor, redlock, nodes, names, note, grace };
             supervisor.run(lock, &mut signals).await
         }
@@ -63,27 +66,28 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
             }
             Ok(Exit::Code(arguments.conflict_exit_code))
         }
-        Err(NotAcquired::Failed(error)) => Err(failure(arguments, error)),
+        Err(NotAcquired::Failed(error)) => Err(explain_lock_error(arguments, error)),
         Err(NotAcquired::Interrupted(signal)) => {
-            last_answers = FIRST_ANSWERS;
+            drain_timeout = INTERRUPTED_DRAIN_TIMEOUT;
             output.print(format!("received {} while waiting for the lock", signals::name(signal.as_raw())));
             Ok(Exit::Signal(signal))
         }
     };
-    monitor.warn(false);
-    // What is sent in the background would end with this process.
-    let _ = timeout(last_answers, redlock.idle()).await;
+    monitor.set_quorum_reporting(false);
+    // Give background requests, such as releases, a moment to finish. Exiting would cancel them.
+    let _ = timeout(drain_timeout, redlock.idle()).await;
     monitor.finish();
     Ok(match outcome? {
         Exit::Code(code) => code,
         Exit::Signal(signal) => {
             output.finish();
-            signals::end_by(signal)
+            signals::terminate_with(signal)
         }
     })
 }
 
-fn check(arguments: &Run) -> Result<(), Failure> {
+/// Rejects `--permits` with more than one lock name.
+fn check_permits(arguments: &Run) -> Result<(), Failure> {
     if let (Some(_), [_, second, ..]) = (arguments.permits, &arguments.resources[..]) {
         let message = format!("--permits takes only one name, but {second:?} was also given");
         return Err(Failure::new(USAGE, message));
@@ -91,7 +95,8 @@ fn check(arguments: &Run) -> Result<(), Failure> {
     Ok(())
 }
 
-fn request(arguments: &Run, redlock: &Redlock, note: Option<&str>) -> LockRequest {
+/// Builds the lock request that the options describe.
+fn build_request(arguments: &Run, redlock: &Redlock, note: Option<&str>) -> LockRequest {
     let (names, ttl) = (&arguments.resources[..], arguments.ttl());
     let request = match arguments.permits {
         Some(permits) => redlock.semaphore(&names[0], permits).lock(ttl),
@@ -118,15 +123,20 @@ enum NotAcquired {
     Interrupted(Signal),
 }
 
-/// When it ends without a lock, its keys are removed in the background. A request that `waits` for nobody is
-/// for a lock that others may have, and not for servers that stand still for a moment.
+/// Acquires the lock, unless a termination signal arrives first. The keys of a failed or interrupted attempt
+/// are removed in the background.
+///
+/// Even if `waits` is `false`, a missing quorum is retried for `NO_QUORUM_GRACE`. `--no-wait` means not
+/// waiting for another holder, and a brief outage of the servers should not make the run fail.
 async fn acquire(request: LockRequest, waits: bool, signals: &mut Signals) -> Result<Lock, NotAcquired> {
     let start = Instant::now();
     let mut request = pin!(async {
         loop {
             match request.clone().await {
-                Err(Error::NoQuorum(_)) if !waits && start.elapsed() < HICCUP => sleep(PAUSE).await,
-                won => return won,
+                Err(Error::NoQuorum(_)) if !waits && start.elapsed() < NO_QUORUM_GRACE => {
+                    sleep(NO_QUORUM_RETRY_DELAY).await
+                }
+                result => return result,
             }
         }
     });
@@ -134,44 +144,45 @@ async fn acquire(request: LockRequest, waits: bool, signals: &mut Signals) -> Re
         tokio::select! {
             biased;
             signal = signals.next() => match signal {
-                Signal::TSTP => signals::stop_myself(),
-                signal if ends_a_wait(signal) => return Err(NotAcquired::Interrupted(signal)),
+                Signal::TSTP => signals::suspend_self(),
+                signal if requests_termination(signal) => return Err(NotAcquired::Interrupted(signal)),
                 _ => {}
             },
-            won = &mut request => return won.map_err(NotAcquired::Failed),
+            result = &mut request => return result.map_err(NotAcquired::Failed),
         }
     }
 }
 
-/// What a run waits for.
-struct Waiting {
+/// Tells the user why a run is still waiting for its lock.
+struct WaitReporter {
     nodes: Vec<RedisBackend>,
     wanted: Resources,
-    /// Whether one of the names is enough.
-    is_one: bool,
+    /// Whether the run needs only one of the `wanted` locks, as with `--any` and `--permits`.
+    needs_only_one: bool,
     shared: bool,
 }
 
-impl Waiting {
-    /// `None` if the run does not wait.
-    fn of(arguments: &Run, nodes: &[RedisBackend]) -> Option<Self> {
+impl WaitReporter {
+    /// Creates the reporter, or returns `None` if the run does not wait for the lock.
+    fn for_run(arguments: &Run, nodes: &[RedisBackend]) -> Option<Self> {
         arguments.waits().then(|| Self {
             nodes: nodes.to_vec(),
             wanted: arguments.locks().into(),
-            is_one: arguments.is_for_one_of_several(),
+            needs_only_one: arguments.needs_only_one_lock(),
             shared: arguments.shared,
         })
     }
 
-    /// Reports at once if it may be for ever, and otherwise who holds the lock when it has been for long.
+    /// Warns at once about a deadlock if an enclosing `redlock run` holds the lock. Otherwise, sleeps for
+    /// `REPORT_HOLDER_AFTER` and prints who holds the lock. The caller aborts this task when the wait ends.
     async fn report(self, quiet: bool, output: Output) {
-        let around = Around::of_environment();
-        if let Some(states) = self.states(around.is_some()).await {
+        let enclosing = EnclosingRuns::from_environment();
+        if let Some(states) = self.states(enclosing.is_some()).await {
             let held = self.held(&states, |name, state| {
-                around.as_ref().is_some_and(|around| around.holds(name, state, self.shared))
+                enclosing.as_ref().is_some_and(|enclosing| enclosing.holds(name, state, self.shared))
             });
-            let is_for_ever = if self.is_one { held.len() == states.len() } else { !held.is_empty() };
-            if is_for_ever {
+            let is_deadlock = if self.needs_only_one { held.len() == states.len() } else { !held.is_empty() };
+            if is_deadlock {
                 let held = Resources::from(&held);
                 output.print(format!(
                     "deadlock: an enclosing `redlock run` already holds {held}; use another lock name"
@@ -179,59 +190,72 @@ impl Waiting {
                 return;
             }
         }
-        sleep(LONG).await;
+        sleep(REPORT_HOLDER_AFTER).await;
         if let Some(states) = self.states(!quiet).await
             && let Some(KeyState::Held { holder, note, .. }) =
                 states.iter().find(|key| **key != KeyState::Free)
         {
-            let (held, holder) = (self.held(&states, |_, _| true), named(holder, note.as_deref()));
-            let are = if held.len() == 1 { "is held by" } else { "are held; the first is held by" };
-            output.print(format!("waiting: {} {are} {holder}", Resources::from(&held)));
+            let (held, holder) = (self.held(&states, |_, _| true), describe_holder(holder, note.as_deref()));
+            let verb_phrase = if held.len() == 1 { "is held by" } else { "are held; the first is held by" };
+            output.print(format!("waiting: {} {verb_phrase} {holder}", Resources::from(&held)));
         }
     }
 
-    /// The keys with their notes, as the first node that answers has them.
-    async fn states(&self, wanted: bool) -> Option<Vec<KeyState>> {
-        for node in self.nodes.iter().filter(|_| wanted) {
-            let request = Inspect::new(&self.wanted, PATIENCE);
-            let noted = node.inspect(request.with_notes()).await;
-            // The user may not be allowed to read notes.
-            if let Ok(states) = if noted.is_ok() { noted } else { node.inspect(request).await } {
+    /// Returns the state and the note of each wanted key, from the first node that replies. Returns `None` if
+    /// no node replies, or without sending a request if `enabled` is `false`.
+    async fn states(&self, enabled: bool) -> Option<Vec<KeyState>> {
+        for node in self.nodes.iter().filter(|_| enabled) {
+            let request = Inspect::new(&self.wanted, INSPECT_TIMEOUT);
+            let with_notes_result = node.inspect(request.with_notes()).await;
+            // Retry without notes, because the Redis user may not be allowed to read them.
+            if let Ok(states) =
+                if with_notes_result.is_ok() { with_notes_result } else { node.inspect(request).await }
+            {
                 return Some(states);
             }
         }
         None
     }
 
-    fn held(&self, states: &[KeyState], by: impl Fn(&str, &KeyState) -> bool) -> Vec<&str> {
-        let held = |(name, state): &(&str, &KeyState)| **state != KeyState::Free && by(name, state);
+    /// Returns the wanted names whose keys are held and satisfy `predicate`.
+    fn held(&self, states: &[KeyState], predicate: impl Fn(&str, &KeyState) -> bool) -> Vec<&str> {
+        let held = |(name, state): &(&str, &KeyState)| **state != KeyState::Free && predicate(name, state);
         self.wanted.iter().zip(states).filter(held).map(|(name, _)| name).collect()
     }
 }
 
-/// Each `redlock run` around this one. The nodes say whether it still holds its lock, as what it has left in
-/// the background has its environment, too.
-struct Around {
+/// The `redlock run` processes that enclose this run, according to the environment.
+///
+/// The environment alone does not prove that they still hold their locks, because a background process keeps
+/// the variables after its `redlock run` has exited. The holders must therefore be compared with the keys on
+/// a node.
+struct EnclosingRuns {
+    /// The token prefixes of all enclosing runs, separated by spaces.
     holders: String,
-    /// What the nearest one holds.
+    /// The lock names that the innermost enclosing run holds, one per line.
     names: String,
 }
 
-impl Around {
-    fn of_environment() -> Option<Self> {
-        Some(Self { holders: env::var(HOLDERS).ok()?, names: env::var(RESOURCES).unwrap_or_default() })
+impl EnclosingRuns {
+    fn from_environment() -> Option<Self> {
+        Some(Self {
+            holders: env::var(HOLDERS_VARIABLE).ok()?,
+            names: env::var(RESOURCES_VARIABLE).unwrap_or_default(),
+        })
     }
 
-    /// Whether one of them has this key, and not only to read as this one would.
+    /// Returns whether an enclosing run holds the key in a way that blocks this run. An enclosing reader
+    /// blocks this run only if this run is not `shared`.
     fn holds(&self, name: &str, state: &KeyState, shared: bool) -> bool {
         let KeyState::Held { holder, .. } = state else { return false };
-        let is_reader = || holder == SHARED && !shared && self.names.lines().any(|held| held == name);
-        self.holders.split(' ').any(|around| around == holder) || is_reader()
+        let is_reader = || holder == SHARED_HOLDER && !shared && self.names.lines().any(|held| held == name);
+        self.holders.split(' ').any(|prefix| prefix == holder) || is_reader()
     }
 }
 
-/// The library knows nothing of options.
-fn failure(arguments: &Run, error: Error) -> Failure {
+/// Converts a lock error into a failure. If `--at-least` made the TTL too long, the message names that
+/// option, which the library's own message cannot do.
+fn explain_lock_error(arguments: &Run, error: Error) -> Failure {
     match (arguments.at_least, &error) {
         (Some(least), Error::InvalidRequest(InvalidRequest::TtlTooLong { ttl, max }))
             if *ttl > arguments.ttl() =>
@@ -247,11 +271,12 @@ fn failure(arguments: &Run, error: Error) -> Failure {
     }
 }
 
-/// The names of the lock, for the command's environment.
-fn names(lock: &Lock, output: &Output) -> Option<String> {
-    let names = Some(lock.resources().as_slice().join("\n")).filter(|names| names.len() < MAX_NAMES);
+/// Returns the value for `REDLOCK_RESOURCES`. If the names are too long for an environment variable, prints a
+/// warning and returns `None`.
+fn names_for_environment(lock: &Lock, output: &Output) -> Option<String> {
+    let names = Some(lock.resources().as_slice().join("\n")).filter(|names| names.len() < MAX_NAMES_BYTES);
     if names.is_none() {
-        output.print(format!("{RESOURCES} is not set, because the lock names exceed 128 KiB"));
+        output.print(format!("{RESOURCES_VARIABLE} is not set, because the lock names exceed 128 KiB"));
     }
     names
 }
@@ -272,17 +297,21 @@ fn report_acquired(lock: &Lock, output: &Output) {
     });
 }
 
-/// Linux takes 128 KiB for a variable with its name and its end; in all, the command gets no more than this
-/// process got, since the names are arguments here.
-const MAX_NAMES: usize = 128 * 1_024 - RESOURCES.len() - 2;
-/// For how long a run that does not wait tries again while there is no quorum, and how often.
-const HICCUP: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(100);
-/// How long a node may take to say who holds the lock.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// After which time somebody may wonder what a run waits for.
-const LONG: Duration = Duration::from_secs(5);
-/// How long nodes that are slower than the quorum are waited for in the end: they have got the release ...
-const LAST_ANSWERS: Duration = Duration::from_millis(50);
-/// ... and how long all nodes, after an attempt that was interrupted.
-const FIRST_ANSWERS: Duration = Duration::from_millis(500);
+/// The size limit for the value of `REDLOCK_RESOURCES`. Linux allows 128 KiB per variable, including its
+/// name, the `=` and the final NUL. The limit on the total size of arguments and environment needs no check,
+/// because this process already received the same names as arguments.
+const MAX_NAMES_BYTES: usize = 128 * 1_024 - RESOURCES_VARIABLE.len() - 2;
+/// How long a run with `--no-wait` keeps retrying while no quorum is available.
+const NO_QUORUM_GRACE: Duration = Duration::from_secs(5);
+/// The delay between attempts while a run with `--no-wait` has no quorum.
+const NO_QUORUM_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The timeout for asking a node who holds the lock.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a run waits for the lock before it prints who holds it.
+const REPORT_HOLDER_AFTER: Duration = Duration::from_secs(5);
+/// How long to wait for outstanding replies before exiting. The wait can be short, because the release has
+/// already been sent to the nodes that were slower than the quorum.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long to wait for outstanding replies before exiting if a signal interrupted an attempt. This wait is
+/// longer, because all nodes may still have to reply and remove the attempt's keys.
+const INTERRUPTED_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);

@@ -1,4 +1,6 @@
-//! Signals to this process.
+//! Receives the signals that are sent to `redlock run`, so that it can forward them to the command and
+//! release the lock before it exits. After that cleanup, this module can terminate the process with the
+//! original signal, so that the parent process sees the real cause.
 
 use std::{
     fs::{self, File},
@@ -19,106 +21,120 @@ use tokio::{
 };
 
 use crate::{
-    exit::of_signal,
-    processes::{bit, own_program},
+    exit::for_signal,
+    processes::{current_exe_command, signal_bit},
 };
 
-/// Unblocks all signals, for this process and those that it starts. Call it while there is only one thread:
-/// others inherit the mask. It cannot fail, as its only argument is a valid address.
+/// Unblocks all signals for this process and for the processes that it starts.
+///
+/// Call this before starting any thread, because the signal mask is per thread and new threads inherit it.
+/// The system call cannot fail with valid arguments, so its result is ignored.
 pub(crate) fn unblock() {
     let _ = nix::sys::signal::SigSet::empty().thread_set_mask();
 }
 
-/// The signals that this process receives. They no longer end it.
+/// A listener for signals. While a signal has a listener, it no longer terminates the process.
 pub(crate) struct Signals {
     streams: Vec<(Signal, unix::Signal)>,
-    came: Vec<Signal>,
+    /// The distinct signals that `next` has returned so far.
+    received: Vec<Signal>,
 }
 
 impl Signals {
-    /// Signals that are ignored stay so: whoever started this process (nohup, a shell in the background) does
-    /// not want the command to get them.
+    /// Installs handlers for `signals`, except for signals that are currently ignored.
+    ///
+    /// A parent that ignores a signal, such as nohup or a shell that starts a background job, does not want
+    /// the command to receive it.
     pub(crate) fn listen(signals: &[Signal]) -> io::Result<Self> {
         let ignored = ignored();
-        let wanted = signals.iter().filter(|signal| ignored & bit(**signal) == 0);
+        let wanted = signals.iter().filter(|signal| ignored & signal_bit(**signal) == 0);
         let listen = |signal: &Signal| Ok((*signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
-        // If SIGCHLD were still ignored, the system would not keep how a child ended. The command inherits
-        // the default.
+        // Always handle SIGCHLD. If the parent left it ignored, the kernel would discard the exit status of
+        // our children. As a side effect, the command starts with the default action for SIGCHLD.
         let _ = unix::signal(SignalKind::child())?;
-        Ok(Self { streams: wanted.map(listen).collect::<io::Result<_>>()?, came: Vec::new() })
+        Ok(Self { streams: wanted.map(listen).collect::<io::Result<_>>()?, received: Vec::new() })
     }
 
-    /// The next signal.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) -> Signal {
         let next = poll_fn(|cx| {
-            let came = |(signal, stream): &mut (Signal, unix::Signal)| {
+            let poll = |(signal, stream): &mut (Signal, unix::Signal)| {
                 matches!(stream.poll_recv(cx), Poll::Ready(Some(()))).then_some(*signal)
             };
-            self.streams.iter_mut().find_map(came).map_or(Poll::Pending, Poll::Ready)
+            self.streams.iter_mut().find_map(poll).map_or(Poll::Pending, Poll::Ready)
         })
         .await;
-        if !self.came.contains(&next) {
-            self.came.push(next);
+        if !self.received.contains(&next) {
+            self.received.push(next);
         }
         next
     }
 
-    /// The signal of this number, if it has come. A terminal sends it to the command at the same time, which
-    /// may end before it is here.
-    pub(crate) async fn came(&mut self, number: i32) -> Option<Signal> {
+    /// Returns the signal with this number if this process has received it or receives it shortly.
+    ///
+    /// The short wait is needed because a terminal signals this process and the command together, and the
+    /// command may exit before our own signal has been delivered.
+    pub(crate) async fn wait_for_delivery(&mut self, number: i32) -> Option<Signal> {
         let signal =
             self.streams.iter().map(|(signal, _)| *signal).find(|signal| signal.as_raw() == number)?;
-        let came = async { while !self.came.contains(&signal) && self.next().await != signal {} };
-        timeout(ON_ITS_WAY, came).await.ok().map(|()| signal)
+        let arrival = async { while !self.received.contains(&signal) && self.next().await != signal {} };
+        timeout(DELIVERY_TIMEOUT, arrival).await.ok().map(|()| signal)
     }
 }
 
-/// Ends this process by a signal. It returns the exit code for when that is impossible, as for process 1.
+/// Terminates this process with `signal`. If that is impossible, for example for PID 1, the result is the
+/// exit code that stands for the signal.
 ///
-/// Handlers cannot be removed without unsafe code, but a program that is executed anew begins without them.
-pub(crate) fn end_by(signal: Signal) -> u8 {
-    if let Ok(mut command) = own_program() {
+/// Removing a signal handler needs unsafe code, but `exec` resets all handlers. This function therefore
+/// executes the hidden subcommand `redlock raise`, which sends the signal to itself.
+pub(crate) fn terminate_with(signal: Signal) -> u8 {
+    if let Ok(mut command) = current_exe_command() {
         let _ = command.arg("raise").arg(signal.as_raw().to_string()).exec();
     }
-    of_signal(signal.as_raw())
+    for_signal(signal.as_raw())
 }
 
-/// Sends a signal to this process, which has no handler for it.
+/// Implements `redlock raise`: sends the signal to this process, which has no handler for it. Returns the
+/// exit code that stands for the signal if the process survives.
 pub(crate) fn raise(number: i32) -> u8 {
-    // The command may have written a core file, of which this one would be no part.
+    // Disable core dumps. The command may have written a core file, and a dump of this process would be
+    // useless next to it.
     let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
     if let Some(signal) = Signal::from_named_raw(number) {
         let _ = kill_process(getpid(), signal);
     }
-    of_signal(number)
+    for_signal(number)
 }
 
-/// The mask of ignored signals where the system has it in a file (Linux); elsewhere 0.
+/// Returns the mask of the signals that this process ignores. The mask comes from `/proc`, so it is 0 on
+/// systems other than Linux.
 fn ignored() -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
 }
 
-pub(crate) fn stop_myself() {
+/// Suspends this process until it receives SIGCONT.
+pub(crate) fn suspend_self() {
     let _ = kill_process(getpid(), Signal::STOP);
 }
 
-/// Whether the process group of this process is in the foreground of a terminal, and gets its Ctrl-C.
+/// Returns whether this process is in the terminal's foreground process group, which is the group that
+/// receives Ctrl-C.
 pub(crate) fn is_foreground() -> bool {
     let terminal = File::open("/dev/tty");
     terminal.is_ok_and(|terminal| tcgetpgrp(terminal).is_ok_and(|group| group == getpgrp()))
 }
 
-/// As `SIGTERM`.
+/// Returns the name of a signal, such as `SIGTERM`.
 pub(crate) fn name(signal: i32) -> String {
     nix::sys::signal::Signal::try_from(signal)
         .map_or_else(|_| format!("signal {signal}"), |signal| signal.as_str().to_owned())
 }
 
-/// The signals that are passed on to the command: all that a service manager or a container runtime may stop
-/// it with, apart from those of faults and the real-time ones.
-pub(crate) const PASSED_ON: &[Signal] = &[
+/// The signals that `redlock run` forwards to the command. The list covers the signals that a service manager
+/// or a container runtime may use to stop a process, except for real-time signals and faults such as SIGSEGV.
+pub(crate) const FORWARDED: &[Signal] = &[
     Signal::TERM,
     Signal::INT,
     Signal::HUP,
@@ -134,9 +150,11 @@ pub(crate) const PASSED_ON: &[Signal] = &[
     Signal::POWER,
 ];
 
-/// Whether the signal ends the wait for a lock. By default, it ends a process.
-pub(crate) fn ends_a_wait(signal: Signal) -> bool {
+/// Returns whether the signal asks `redlock run` to terminate. Such a signal aborts the wait for the lock, or
+/// tells a running command to exit.
+pub(crate) fn requests_termination(signal: Signal) -> bool {
     ![Signal::USR1, Signal::USR2, Signal::WINCH, Signal::TSTP, Signal::CONT].contains(&signal)
 }
 
-const ON_ITS_WAY: Duration = Duration::from_millis(50);
+/// How long to wait for this process to receive the same signal that has killed the command.
+const DELIVERY_TIMEOUT: Duration = Duration::from_millis(50);

@@ -1,4 +1,7 @@
-//! `redlock status`: what the nodes are, and who holds which key, according to them.
+//! Implements `redlock status`, which reports the health of the nodes and who holds the given resources. It
+//! queries all nodes concurrently, and writes a short-lived trial key to check that each node would accept a
+//! lock. The replies for each resource are combined into a majority verdict, and the report is printed as
+//! text or JSON.
 
 use std::{
     collections::BTreeMap,
@@ -21,27 +24,27 @@ use crate::{
     output::{self, Output, readable},
 };
 
-/// What a node answers.
-struct Answer {
-    /// Whether it answers at all.
-    node: Result<(), BackendError>,
-    /// Whether it would store a lock, if it answers.
+/// The results of querying one node.
+struct NodeQuery {
+    /// The result of checking that the node replies at all.
+    reachable: Result<(), BackendError>,
+    /// The result of the trial write, which shows whether the node would store a lock.
     write: Result<TrialWrite, BackendError>,
-    /// About each resource.
+    /// The state of each resource's key on this node, in the order of the resources.
     keys: Vec<Result<KeyState, BackendError>>,
 }
 
-/// Prints what the nodes answer. Returns the exit code.
+/// Queries the nodes, prints the report, and returns the exit code.
 pub(crate) async fn status(arguments: &Status, output: &Output) -> Result<u8, Failure> {
     let nodes = nodes::open(&arguments.nodes, output)?;
     let resources: Resources = locks(&arguments.resources, arguments.permits).into();
-    let answers = join_all(nodes.iter().map(|node| ask(node, &resources, arguments.timeout))).await;
+    let answers = join_all(nodes.iter().map(|node| query_node(node, &resources, arguments.timeout))).await;
     let report = Report::new(&nodes, answers, &resources, arguments);
     output::print(&if arguments.json { format!("{:#}\n", report.json()) } else { report.text() })?;
     Ok(report.code)
 }
 
-/// All that is printed.
+/// The complete output of `redlock status`, including its exit code.
 struct Report {
     nodes: Vec<NodeReport>,
     resources: Vec<ResourceReport>,
@@ -50,7 +53,7 @@ struct Report {
 
 struct ResourceReport {
     name: String,
-    /// By node.
+    /// The state of the resource's key on each node, in the order of the nodes.
     states: Vec<Result<KeyState, BackendError>>,
     verdict: Verdict,
 }
@@ -58,33 +61,35 @@ struct ResourceReport {
 impl Report {
     fn new(
         nodes: &[RedisBackend],
-        mut answers: Vec<Answer>,
+        mut answers: Vec<NodeQuery>,
         resources: &Resources,
         arguments: &Status,
     ) -> Self {
-        let shared = count_each_server_once(nodes, &mut answers);
-        let facts = nodes.iter().zip(&answers).zip(shared).map(|((node, answer), same_as)| {
+        let duplicates = count_each_server_once(nodes, &mut answers);
+        let facts = nodes.iter().zip(&answers).zip(duplicates).map(|((node, answer), same_as)| {
             let server = node.server();
             let skew = server.as_ref().and_then(|server| server.clock.as_ref()).map(|clock| {
                 let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
                 Skew::new(clock, wall.saturating_sub(Instant::now() - clock.answered))
             });
             let name = node.name().unwrap_or_default().to_owned();
-            let (answered, writes) = (answer.node.clone(), answer.write.clone());
+            let (answered, writes) = (answer.reachable.clone(), answer.write.clone());
             Facts { name, answered, writes, server, uptime: node.uptime(), skew, same_as }
         });
         let nodes: Vec<_> = facts.map(|facts| NodeReport::new(facts, arguments.max_ttl)).collect();
-        let of_resource = |(position, name): (usize, &str)| {
+        let resource_report = |(position, name): (usize, &str)| {
             let states: Vec<_> = answers.iter().map(|answer| answer.keys[position].clone()).collect();
             let verdict = Verdict::new(&states.iter().map(Result::as_ref).collect::<Vec<_>>());
             ResourceReport { name: name.to_owned(), states, verdict }
         };
-        let resources: Vec<_> = resources.iter().enumerate().map(of_resource).collect();
-        // Of the permits of one name, the best: it is free as long as one of them is.
-        let together = arguments.permits.map_or(1, |permits| permits as usize);
-        let best = |permits: &[ResourceReport]| permits.iter().map(|permit| permit.verdict.code()).min();
-        let verdicts = resources.chunks(together).filter_map(best);
-        let code = verdicts.fold(code_of(&nodes, arguments.strict), u8::max);
+        let resources: Vec<_> = resources.iter().enumerate().map(resource_report).collect();
+        // A semaphore counts as free if any of its permits is free, so use the lowest exit code among its
+        // permits.
+        let locks_per_resource = arguments.permits.map_or(1, |permits| permits as usize);
+        let lowest_code =
+            |permits: &[ResourceReport]| permits.iter().map(|permit| permit.verdict.code()).min();
+        let verdicts = resources.chunks(locks_per_resource).filter_map(lowest_code);
+        let code = verdicts.fold(node_health_code(&nodes, arguments.strict), u8::max);
         Self { nodes, resources, code }
     }
 
@@ -93,7 +98,7 @@ impl Report {
         for ResourceReport { name, states, verdict } in &self.resources {
             text.push_str(&format!("{name:?}: {}\n", verdict.text(self.nodes.len())));
             for (node, state) in self.nodes.iter().zip(states) {
-                text.push_str(&format!("  {}: {}\n", node.name(), described(&state.as_ref())));
+                text.push_str(&format!("  {}: {}\n", node.name(), describe_key_state(&state.as_ref())));
             }
         }
         text.push_str("(this is a snapshot: it may have changed since the servers replied)\n");
@@ -120,29 +125,31 @@ impl ResourceReport {
             Verdict::NoQuorum { .. } => ("no_quorum", None, None),
             Verdict::Rejected => ("rejected", None, None),
         };
-        let of_node = |(node, key): (&NodeReport, &Result<KeyState, BackendError>)| match key {
+        let node_json = |(node, key): (&NodeReport, &Result<KeyState, BackendError>)| match key {
             Ok(KeyState::Held { holder, remaining, note, .. }) => {
                 let left = remaining.map(|left| u64::try_from(left.as_millis()).unwrap_or(u64::MAX));
                 let node = node.name();
                 json!({ "node": node, "state": "held", "holder": holder, "remaining_ms": left, "note": note })
             }
             Ok(_) => json!({ "node": node.name(), "state": "free" }),
-            Err(_) => json!({ "node": node.name(), "state": "unknown", "error": described(&key.as_ref()) }),
+            Err(_) => {
+                json!({ "node": node.name(), "state": "unknown", "error": describe_key_state(&key.as_ref()) })
+            }
         };
-        let keys: Vec<_> = nodes.iter().zip(&self.states).map(of_node).collect();
+        let keys: Vec<_> = nodes.iter().zip(&self.states).map(node_json).collect();
         json!({ "name": self.name, "state": state, "holder": holder, "note": note, "nodes": keys })
     }
 }
 
-/// The exit code for the nodes alone.
-fn code_of(nodes: &[NodeReport], is_strict: bool) -> u8 {
+/// Returns the exit code that reflects the health of the nodes, regardless of who holds the resources.
+fn node_health_code(nodes: &[NodeReport], is_strict: bool) -> u8 {
     let quorum = quorum(nodes.len());
-    let number = |is: fn(&Vote) -> bool| nodes.iter().filter(|node| is(&node.vote)).count();
-    if number(|vote| matches!(vote, Vote::Rejected(_))) > nodes.len() - quorum {
+    let count = |is: fn(&Vote) -> bool| nodes.iter().filter(|node| is(&node.vote)).count();
+    if count(|vote| matches!(vote, Vote::Rejected(_))) > nodes.len() - quorum {
         REJECTED
-    } else if number(|vote| *vote == Vote::Votes) < quorum {
+    } else if count(|vote| *vote == Vote::Votes) < quorum {
         NO_QUORUM
-    } else if is_strict && !nodes.iter().all(NodeReport::is_well) {
+    } else if is_strict && !nodes.iter().all(NodeReport::is_healthy) {
         WARNED
     } else {
         SUCCESS
@@ -153,12 +160,15 @@ fn quorum(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 
-/// As for a lock: of several nodes that lead to one server, the first counts. Returns it for the others.
-fn count_each_server_once(nodes: &[RedisBackend], answers: &mut [Answer]) -> Vec<Option<String>> {
+/// Ensures that a server counts only once if several nodes point to it, as it does when acquiring a lock.
+///
+/// The first such node keeps its key states, and the states of the later nodes are replaced by errors.
+/// Returns, for each node, the name of the earlier node that it duplicates, if any.
+fn count_each_server_once(nodes: &[RedisBackend], answers: &mut [NodeQuery]) -> Vec<Option<String>> {
     let mut servers: BTreeMap<Arc<str>, String> = BTreeMap::new();
-    let shared = nodes.iter().zip(answers).map(|(node, answer)| {
+    let duplicates = nodes.iter().zip(answers).map(|(node, answer)| {
         let server = node.server().and_then(|server| server.id.clone());
-        let server = server.filter(|_| answer.node.is_ok())?;
+        let server = server.filter(|_| answer.reachable.is_ok())?;
         let other = servers.get(&server).cloned();
         match &other {
             Some(other) => {
@@ -169,14 +179,16 @@ fn count_each_server_once(nodes: &[RedisBackend], answers: &mut [Answer]) -> Vec
         }
         other
     });
-    shared.collect()
+    duplicates.collect()
 }
 
-/// The resources, and the node without them only if no resource shows that it answers: not every proxy
-/// passes a request on that has no key.
-async fn ask(node: &RedisBackend, resources: &Resources, timeout: Duration) -> Answer {
-    let keys = ask_about_each(node, resources, timeout).await;
-    let answers = match keys.first() {
+/// Reads the resources' keys from one node, and checks that the node is reachable and accepts writes.
+///
+/// A request without keys is sent only if the replies about the resources do not show whether the node is
+/// reachable, because some proxies do not forward such a request.
+async fn query_node(node: &RedisBackend, resources: &Resources, timeout: Duration) -> NodeQuery {
+    let keys = inspect_each(node, resources, timeout).await;
+    let reachable = match keys.first() {
         _ if keys.iter().any(Result::is_ok) => Ok(()),
         Some(Err(error)) if error.kind() != BackendErrorKind::Rejected => Err(error.clone()),
         _ => {
@@ -184,11 +196,11 @@ async fn ask(node: &RedisBackend, resources: &Resources, timeout: Duration) -> A
             inspect(node, Inspect::new(&Resources::from(&none), timeout)).await.map(drop)
         }
     };
-    let write = match &answers {
+    let write = match &reachable {
         Ok(()) => try_to_write(node, resources, timeout).await,
         Err(error) => Err(error.clone()),
     };
-    Answer { node: answers, write, keys }
+    NodeQuery { reachable, write, keys }
 }
 
 /// Writes and removes a key to check whether the server would store a lock.
@@ -201,7 +213,7 @@ async fn try_to_write(
     timeout: Duration,
 ) -> Result<TrialWrite, BackendError> {
     let key: Resources = format!("{}:redlock-status", resources.iter().next().unwrap_or("redlock")).into();
-    let Ok(token) = TRIAL.parse() else { return Ok(TrialWrite::Accepted) };
+    let Ok(token) = TRIAL_TOKEN.parse() else { return Ok(TrialWrite::Accepted) };
     match node.acquire(Acquire::new(&key, &token, TRIAL_TTL, timeout)).await {
         Err(error) if error.kind() == BackendErrorKind::Rejected => return Ok(TrialWrite::Rejected(error)),
         Err(error) => return Err(error),
@@ -211,30 +223,32 @@ async fn try_to_write(
     Ok(TrialWrite::Accepted)
 }
 
-/// All of them at once; when that is rejected, each by itself, as it may concern only one of them.
-async fn ask_about_each(
+/// Returns the state of each resource on one node. If the node rejects the combined request, each resource is
+/// queried separately, because the rejection may concern only one key.
+async fn inspect_each(
     node: &RedisBackend,
     resources: &Resources,
     timeout: Duration,
 ) -> Vec<Result<KeyState, BackendError>> {
-    let number = resources.iter().count();
-    if number == 0 {
+    let count = resources.iter().count();
+    if count == 0 {
         return Vec::new();
     }
     match inspect_all(node, resources, timeout).await {
         Ok(states) => states.into_iter().map(Ok).collect(),
-        Err(error) if error.kind() == BackendErrorKind::Rejected && number > 1 => {
+        Err(error) if error.kind() == BackendErrorKind::Rejected && count > 1 => {
             let one = async |resource: &str| {
                 let states = inspect_all(node, &resource.into(), timeout).await?;
                 Ok(states.into_iter().next().unwrap_or(KeyState::Free))
             };
             join_all(resources.iter().map(one)).await
         }
-        Err(error) => vec![Err(error); number],
+        Err(error) => vec![Err(error); count],
     }
 }
 
-/// With the notes, unless the user may not read them.
+/// Reads the keys and their notes in one request. If the node rejects that request, retries without the
+/// notes, because the Redis user may not be allowed to read them.
 async fn inspect_all(
     node: &RedisBackend,
     resources: &Resources,
@@ -252,40 +266,49 @@ async fn inspect(node: &RedisBackend, request: Inspect<'_>) -> Result<Vec<KeySta
     tokio::time::timeout(timeout, answer).await.unwrap_or_else(|_| Err(BackendError::timed_out(timeout)))
 }
 
-fn described(state: &Result<&KeyState, &BackendError>) -> String {
+/// Describes the state of a key on one node, or the error that the node returned.
+fn describe_key_state(state: &Result<&KeyState, &BackendError>) -> String {
     match state {
         Ok(KeyState::Held { holder, remaining: Some(left), note, .. }) => {
-            format!("held by {} for another {}", named(holder, note.as_deref()), readable(*left))
+            format!("held by {} for another {}", describe_holder(holder, note.as_deref()), readable(*left))
         }
         Ok(KeyState::Held { holder, remaining: None, note, .. }) => {
-            format!("held by {} without an expiry, so it is not a lock", named(holder, note.as_deref()))
+            format!(
+                "held by {} without an expiry, so it is not a lock",
+                describe_holder(holder, note.as_deref())
+            )
         }
         Ok(_) => "free".to_owned(),
         Err(error) => NodeOutcome::Failed((*error).clone()).to_string(),
     }
 }
 
-/// A holder, with its note.
-pub(crate) fn named(holder: &str, note: Option<&str>) -> String {
+/// Formats a lock's holder for display, followed by its note if there is one.
+pub(crate) fn describe_holder(holder: &str, note: Option<&str>) -> String {
     let note = note.map_or_else(String::new, |note| format!(" ({note})"));
-    if holder == SHARED { format!("readers{note}") } else { format!("{holder}...{note}") }
+    if holder == SHARED_HOLDER { format!("readers{note}") } else { format!("{holder}...{note}") }
 }
 
+/// The state of a resource according to the majority of the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
     Free,
-    /// The note is that of the first node that has one of this holder.
+    /// A quorum of the nodes reports the same holder. `note` comes from the first node that has a note for
+    /// this holder.
     Held {
         holder: String,
         note: Option<String>,
         nodes: usize,
     },
+    /// A quorum of the nodes replied, but no quorum agrees on the state.
     Undecided {
         answered: usize,
     },
+    /// Fewer than a quorum of the nodes replied.
     NoQuorum {
         answered: usize,
     },
+    /// So many nodes rejected the request that no quorum is possible.
     Rejected,
 }
 
@@ -309,12 +332,12 @@ impl Verdict {
             *holders.entry(holder).or_default() += 1;
         }
         match holders.into_iter().find(|(_, nodes)| *nodes >= quorum) {
-            Some((Some(of_most), nodes)) => {
+            Some((Some(majority_holder), nodes)) => {
                 let note = states.iter().flatten().find_map(|state| match state {
-                    KeyState::Held { holder, note, .. } if holder == of_most => note.clone(),
+                    KeyState::Held { holder, note, .. } if holder == majority_holder => note.clone(),
                     _ => None,
                 });
-                Self::Held { holder: of_most.to_owned(), note, nodes }
+                Self::Held { holder: majority_holder.to_owned(), note, nodes }
             }
             Some((None, _)) => Self::Free,
             None => Self::Undecided { answered },
@@ -335,7 +358,7 @@ impl Verdict {
         match self {
             Self::Free => "free".to_owned(),
             Self::Held { holder, note, nodes } => {
-                format!("held by {} on {nodes} of {all} nodes", named(holder, note.as_deref()))
+                format!("held by {} on {nodes} of {all} nodes", describe_holder(holder, note.as_deref()))
             }
             Self::Undecided { answered } => {
                 format!("undecided: {answered} of {all} nodes answered, but no majority agrees")
@@ -346,10 +369,10 @@ impl Verdict {
     }
 }
 
-/// What a key holds that readers share.
-pub(crate) const SHARED: &str = "(shared)";
-/// The value of a key that shows whether a node accepts writes.
-const TRIAL: &str = "00000000000000000000000000000000";
+/// The placeholder that the library reports as the holder of a key that readers share.
+pub(crate) const SHARED_HOLDER: &str = "(shared)";
+/// The lock token for the trial write, which checks whether a node accepts writes.
+const TRIAL_TOKEN: &str = "00000000000000000000000000000000";
 const TRIAL_TTL: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
@@ -357,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_needs_a_majority_of_all_nodes() {
+    fn resource_is_free_or_held_only_if_a_majority_agrees() {
         let (free, a, b) = (KeyState::Free, KeyState::held(b"aaaaaaaaaa", None), KeyState::held(b"bb", None));
         let down = BackendError::timed_out(Duration::from_secs(1));
         let rejects = BackendError::new(BackendErrorKind::Rejected, "no");

@@ -1,4 +1,6 @@
-//! Why a command is stopped.
+//! Decides whether the supervisor has to stop the command, and why. The decision is a pure function of a
+//! snapshot of the command, the lock and the watchdog. The reason determines the message and the exit code of
+//! `redlock run`.
 
 use std::{os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
 
@@ -14,52 +16,57 @@ use crate::{
 /// Why the command was stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
-    /// The nodes say so, or the validity has run out.
+    /// The nodes report that the lock is gone, or the lock's validity has run out.
     Lost,
-    /// No quorum extends the lock, and so much of its validity is left.
+    /// The lock could not be extended on a quorum, and expires after this duration.
     NotExtended(Duration),
-    /// The validity ran out before the command ended by itself.
+    /// The command exited by itself, but the lock's validity had already run out.
     EndedTooLate,
-    /// This process did not run for so long that its watchdog has stopped the command.
+    /// `redlock run` was suspended or stalled for so long that the watchdog stopped the command.
     Stalled,
-    /// `--at-most` has passed.
+    /// The command has reached the `--at-most` time limit.
     AtMost,
-    /// This signal stopped it when it wanted the terminal, and nothing resumed it.
+    /// The command tried to use the terminal, was suspended by this signal, and was not resumed for a whole
+    /// TTL.
     Terminal(Signal),
     /// A signal killed the command, and other processes of the job are still running.
     Crashed(ExitStatus),
 }
 
-/// What a check shows of a command, its lock and its watchdog.
+/// The state of the command, the lock and the watchdog at one of the supervisor's periodic checks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seen {
+pub(crate) struct Snapshot {
     pub(crate) has_ended: bool,
-    /// The status of a command that has crashed and left processes behind. Such a job has not ended yet.
+    /// The command's exit status if it crashed and left processes running. `has_ended` is `false` in that
+    /// case.
     pub(crate) crash: Option<ExitStatus>,
-    /// How long the lock is valid.
-    pub(crate) left: Duration,
-    /// How long it takes to stop the command.
+    /// The lock's remaining validity.
+    pub(crate) validity: Duration,
+    /// The time that the command gets between SIGTERM and SIGKILL.
     pub(crate) grace: Duration,
-    /// Whether this process did not run for so long that the watchdog has acted.
+    /// Whether the watchdog has begun to stop the command because `redlock run` was unresponsive.
     pub(crate) has_stalled: bool,
-    /// Whether `--at-most` has passed.
-    pub(crate) is_over: bool,
-    /// The signal that has kept it stopped for a whole TTL, as it wants the terminal.
+    /// Whether the command has exceeded `--at-most` by so much that only the grace period remains before
+    /// SIGKILL.
+    pub(crate) time_limit_reached: bool,
+    /// The signal that suspended the command when it tried to use the terminal, if the command has been
+    /// suspended for a whole TTL.
     pub(crate) waits_for_terminal: Option<Signal>,
 }
 
 impl StopReason {
-    /// Whether the command has to be stopped, or has been.
-    pub(crate) fn of(seen: &Seen) -> Option<Self> {
-        match *seen {
-            Seen { left: Duration::ZERO, has_ended: true, .. } => Some(Self::EndedTooLate),
-            Seen { left: Duration::ZERO, .. } => Some(Self::Lost),
-            Seen { has_stalled: true, .. } => Some(Self::Stalled),
-            Seen { has_ended: true, .. } => None,
-            Seen { left, grace, .. } if left <= grace => Some(Self::NotExtended(left)),
-            Seen { is_over: true, .. } => Some(Self::AtMost),
-            Seen { crash: Some(status), .. } => Some(Self::Crashed(status)),
-            Seen { waits_for_terminal, .. } => waits_for_terminal.map(Self::Terminal),
+    /// Returns the reason to stop the command or to treat its run as failed, or `None` if there is no
+    /// problem. If several reasons apply, the first match wins.
+    pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Option<Self> {
+        match *snapshot {
+            Snapshot { validity: Duration::ZERO, has_ended: true, .. } => Some(Self::EndedTooLate),
+            Snapshot { validity: Duration::ZERO, .. } => Some(Self::Lost),
+            Snapshot { has_stalled: true, .. } => Some(Self::Stalled),
+            Snapshot { has_ended: true, .. } => None,
+            Snapshot { validity, grace, .. } if validity <= grace => Some(Self::NotExtended(validity)),
+            Snapshot { time_limit_reached: true, .. } => Some(Self::AtMost),
+            Snapshot { crash: Some(status), .. } => Some(Self::Crashed(status)),
+            Snapshot { waits_for_terminal, .. } => waits_for_terminal.map(Self::Terminal),
         }
     }
 
@@ -67,23 +74,26 @@ impl StopReason {
         match self {
             Self::Lost | Self::NotExtended(_) | Self::EndedTooLate | Self::Stalled => LOST,
             Self::AtMost => TIMED_OUT,
-            Self::Terminal(by) => exit::of_signal(by.as_raw()),
-            Self::Crashed(status) => child::code(status),
+            Self::Terminal(signal) => exit::for_signal(signal.as_raw()),
+            Self::Crashed(status) => child::exit_code(status),
         }
     }
 
-    /// The message, with what each node answered last where that is the cause.
-    pub(crate) fn message(self, resources: &str, nodes: impl FnOnce() -> String) -> String {
+    /// Returns the message for the user. If the lock was lost or not extended, the message includes each
+    /// node's last reply, which `node_summary` provides.
+    pub(crate) fn message(self, resources: &str, node_summary: impl FnOnce() -> String) -> String {
         match self {
-            Self::Lost => format!("the lock on {resources} was lost ({}): stopping the command", nodes()),
-            Self::NotExtended(left) => format!(
+            Self::Lost => {
+                format!("the lock on {resources} was lost ({}): stopping the command", node_summary())
+            }
+            Self::NotExtended(validity) => format!(
                 "cannot extend the lock on {resources} on a quorum of the servers, and it expires in {} \
                  ({}): stopping the command",
-                readable(left),
-                nodes()
+                readable(validity),
+                node_summary()
             ),
             Self::EndedTooLate => {
-                format!("the lock on {resources} was lost before the command ended ({})", nodes())
+                format!("the lock on {resources} was lost before the command ended ({})", node_summary())
             }
             Self::Stalled => {
                 "the watchdog stopped the command because redlock was suspended or stalled for too long"
@@ -107,32 +117,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_is_stopped_for_the_first_of_the_reasons_that_there_are() {
+    fn highest_priority_stop_reason_wins_when_several_apply() {
         let s = Duration::from_secs;
-        let runs = Seen {
+        let running = Snapshot {
             has_ended: false,
             crash: None,
-            left: s(9),
+            validity: s(9),
             grace: s(2),
             has_stalled: false,
-            is_over: false,
+            time_limit_reached: false,
             waits_for_terminal: None,
         };
-        let ended = Seen { has_ended: true, ..runs };
-        let wants_terminal = Seen { waits_for_terminal: Some(Signal::TTIN), ..runs };
-        for (seen, why) in [
-            (runs, None),
+        let ended = Snapshot { has_ended: true, ..running };
+        let wants_terminal = Snapshot { waits_for_terminal: Some(Signal::TTIN), ..running };
+        for (snapshot, expected) in [
+            (running, None),
             (ended, None),
-            (Seen { left: s(1), is_over: true, ..ended }, None),
-            (Seen { left: s(0), ..ended }, Some(StopReason::EndedTooLate)),
-            (Seen { has_stalled: true, ..ended }, Some(StopReason::Stalled)),
-            (Seen { left: s(0), has_stalled: true, ..runs }, Some(StopReason::Lost)),
-            (Seen { left: s(1), has_stalled: true, ..runs }, Some(StopReason::Stalled)),
-            (Seen { left: s(2), is_over: true, ..runs }, Some(StopReason::NotExtended(s(2)))),
-            (Seen { is_over: true, ..wants_terminal }, Some(StopReason::AtMost)),
+            (Snapshot { validity: s(1), time_limit_reached: true, ..ended }, None),
+            (Snapshot { validity: s(0), ..ended }, Some(StopReason::EndedTooLate)),
+            (Snapshot { has_stalled: true, ..ended }, Some(StopReason::Stalled)),
+            (Snapshot { validity: s(0), has_stalled: true, ..running }, Some(StopReason::Lost)),
+            (Snapshot { validity: s(1), has_stalled: true, ..running }, Some(StopReason::Stalled)),
+            (
+                Snapshot { validity: s(2), time_limit_reached: true, ..running },
+                Some(StopReason::NotExtended(s(2))),
+            ),
+            (Snapshot { time_limit_reached: true, ..wants_terminal }, Some(StopReason::AtMost)),
             (wants_terminal, Some(StopReason::Terminal(Signal::TTIN))),
         ] {
-            assert_eq!(StopReason::of(&seen), why, "{seen:?}");
+            assert_eq!(StopReason::from_snapshot(&snapshot), expected, "{snapshot:?}");
         }
     }
 }

@@ -12,8 +12,8 @@ use std::{
 use clap::{Arg, Command};
 
 use crate::{
-    arguments::duration,
-    nodes::{host_and_port, is_url},
+    address::{host_and_port, is_url},
+    duration::duration,
     usage::{Word, classify, quoted},
 };
 
@@ -46,8 +46,8 @@ pub(crate) fn explain(definitions: &Command, line: &[OsString], resources: usize
             "URL" => (further_nodes(value, following), ","),
             _ => continue,
         };
-        // If no other word can be the lock name, the user meant these words as names. Only `status` is
-        // useful without a name.
+        // `run` needs a lock name, so if these words are the only names, accept them as names. `status` also
+        // works without a name, so for `status` several addresses after `--node` are still a mistake.
         let is_list_for_status = action == "status" && separator == "," && count > 1;
         if count == 0 || (count == names_left && !is_list_for_status) {
             continue;
@@ -61,7 +61,8 @@ pub(crate) fn explain(definitions: &Command, line: &[OsString], resources: usize
     }
     let option = first_option?;
 
-    // The command's arguments may be secrets, and so may any word of a line that contains credentials.
+    // Do not print secrets. Omit the arguments of the user's command, and show only a generic example if the
+    // line contains credentials.
     let remedy = if words.iter().any(|word| word.contains('@') || word.contains("pass=")) {
         let example = if option == "node" { "URL,URL,URL" } else { "1h30m" };
         format!("write the value as one word, as in: --{option} {example}")
@@ -82,8 +83,8 @@ fn value_name(option: &Arg) -> &str {
 
 /// Returns how many of the `following` words continue the duration `value`.
 ///
-/// A word continues a duration if it is the unit of a plain number (`10 min`), or if it is a shorter
-/// duration that follows one with a unit (`1h 30m` or `1h 30 min`).
+/// A word continues a duration if it is the unit for a plain number (`10 min`), or if it adds a smaller part
+/// to a duration that already has a unit (`1h 30m` or `1h 30 min`).
 fn rest_of_duration(value: &str, following: &[&str]) -> usize {
     let is_number = |word: &str| word.parse::<f64>().is_ok();
     let with_unit = |number: &str, unit: &str| {
@@ -123,7 +124,8 @@ fn further_nodes(value: &str, following: &[&str]) -> usize {
     };
     let is_list = |word: &str| !word.is_empty() && word.split_terminator(',').all(resembles_node);
     let count = following.iter().take_while(|word| is_list(word)).count();
-    // A single word may resemble the node by chance, as `account:6379` does.
+    // A single word such as the lock name `account:6379` may resemble an address by chance, so require
+    // stronger evidence if there is only one.
     let is_certain = |word: &str| {
         let (host, port) = host_and_port(word);
         is_url(word) || word.contains(',') || (port.is_some() && (host == node_host || host.contains('.')))
@@ -132,7 +134,8 @@ fn further_nodes(value: &str, following: &[&str]) -> usize {
 }
 
 const DEFAULT_PORT: u16 = 6379;
-/// The servers of one deployment usually have the same port or consecutive ports.
+/// The largest difference between two port numbers that still suggests servers of the same deployment. Such
+/// servers usually have the same port or consecutive ports.
 const NEARBY_PORTS: u16 = 10;
 
 #[cfg(test)]
@@ -148,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn stray_words_are_refused_with_a_corrected_line_that_is_valid() {
+    fn option_value_split_by_spaces_is_refused_with_a_valid_correction() {
         for (line, corrected) in [
             ("run --at-least 10 min job -- ls", "run --at-least 10min job -- ls"),
             ("run job --ttl=10 s -- ls hidden", "run job --ttl=10s -- ls ..."),
@@ -175,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn lock_names_that_only_resemble_a_value_are_accepted() {
+    fn lock_names_resembling_durations_or_addresses_are_accepted() {
         for options in [
             "--ttl 10s days",
             "--ttl 10s days job",
@@ -200,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn stray_words_are_refused_without_showing_a_password() {
+    fn error_for_space_separated_nodes_hides_passwords() {
         for nodes in ["redis://:hidden@a redis://:hidden@b", "unix:///a?pass=hidden unix:///b?pass=hidden"] {
             let message = refusal(&format!("run --node {nodes} job -- ls")).unwrap_or_default();
             assert!(message.contains("--node URL,URL,URL") && !message.contains("hidden"), "{message}");

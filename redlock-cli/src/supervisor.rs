@@ -1,4 +1,7 @@
-//! What happens to the command while it runs under its lock.
+//! Supervises the user's command from the moment the lock is acquired until the lock is released. The
+//! supervisor starts the command and a watchdog process, and keeps the lock alive in the background. It then
+//! checks both the command and the lock in a loop, forwards signals, and stops the command before the lock
+//! can expire. The command and the processes that it starts are together called the job.
 
 use std::{env, mem, os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
 
@@ -12,87 +15,95 @@ use tokio::time::sleep;
 
 use crate::{
     arguments::Run,
-    child::{self, Running},
+    child::{self, ChildProcess},
     exit::{Exit, Failure, LOST, OS_ERROR, REJECTED},
     monitor::NodeMonitor,
-    output::{Output, readable, time_of_day},
-    process_tree::HOLDERS,
+    output::{Output, readable, utc_timestamp},
+    process_tree::HOLDERS_VARIABLE,
     processes::{self, reap_orphans},
-    signals::{self, Signals, ends_a_wait},
-    stop_reason::{Seen, StopReason},
+    signals::{self, Signals, requests_termination},
+    stop_reason::{Snapshot, StopReason},
     watchdog::Watchdog,
 };
 
-/// Runs a command under a lock that is held, and stops it when it has to.
+/// Runs a command under a lock that has already been acquired, and stops the command if the lock is lost.
 pub(crate) struct Supervisor<'a> {
     pub(crate) arguments: &'a Run,
     pub(crate) output: &'a Output,
     pub(crate) monitor: &'a NodeMonitor,
     pub(crate) redlock: &'a Redlock,
     pub(crate) nodes: &'a [RedisBackend],
-    /// The names of the resources for the command's environment, unless they are too long for it.
+    /// The value for `REDLOCK_RESOURCES`, or `None` if the lock names are too long for an environment
+    /// variable.
     pub(crate) names: Option<String>,
-    /// What is stored beside the lock.
+    /// The text of the note that is stored next to the lock.
     pub(crate) note: Option<String>,
-    /// Between SIGTERM and SIGKILL, at the end of the lock.
+    /// The time between SIGTERM and SIGKILL when the lock is about to expire.
     pub(crate) grace: Duration,
 }
 
 impl Supervisor<'_> {
+    /// Runs the command, releases the lock, and returns how `redlock run` should exit.
     pub(crate) async fn run(&self, mut lock: Lock, signals: &mut Signals) -> Result<Exit, Failure> {
         let holder = lock.token().prefix().to_owned();
-        let around = env::var(HOLDERS).unwrap_or_default();
-        let holders: Vec<_> = around.split_whitespace().chain([holder.as_str()]).collect();
+        let enclosing = env::var(HOLDERS_VARIABLE).unwrap_or_default();
+        let holders: Vec<_> = enclosing.split_whitespace().chain([holder.as_str()]).collect();
         let holders = holders[holders.len().saturating_sub(MAX_HOLDERS)..].join(" ");
         let environment = [
-            (RESOURCES, self.names.clone()),
+            (RESOURCES_VARIABLE, self.names.clone()),
             ("REDLOCK_TTL_MS", Some(self.arguments.ttl().as_millis().to_string())),
             ("REDLOCK_HOLDER", Some(holder.clone())),
-            (HOLDERS, Some(holders)),
-            // Removed without one: that of a command around this one is of another lock.
+            (HOLDERS_VARIABLE, Some(holders)),
+            // Without a fencing token, the variable is removed. A value inherited from an enclosing
+            // `redlock run` would belong to a different lock.
             ("REDLOCK_FENCE", lock.fence().map(|fence| fence.to_string())),
         ];
         let (resources, token) = (lock.resources().clone(), lock.token().clone());
         let extendable = self.check_extension(&mut lock).await;
-        let kept = lock.keep_alive();
-        let lease = kept.lease();
-        let ran = async {
+        let keep_alive = lock.keep_alive();
+        let lease = keep_alive.lease();
+        let outcome = async {
             extendable?;
-            let mut running =
-                Running::prepare(&self.arguments.command, environment, self.arguments.foreground, holder)?;
-            let patience = self.spare(lease.remaining()).min(WATCHDOG_START);
-            let mut watchdog = Watchdog::start(self.grace, patience)
+            let mut running = ChildProcess::prepare(
+                &self.arguments.command,
+                environment,
+                self.arguments.foreground,
+                holder,
+            )?;
+            let timeout = self.time_until_stop(lease.remaining()).min(WATCHDOG_START_TIMEOUT);
+            let mut watchdog = Watchdog::start(self.grace, timeout)
                 .map_err(|error| Failure::new(OS_ERROR, format!("cannot start the watchdog: {error}")))?;
             watchdog.valid_for(lease.remaining());
             watchdog.protect(&mut running.tree);
-            running.go();
+            running.open_gate();
             self.output.verbose(|| "started the command and its watchdog".to_owned());
             let ended = self.watch(&mut running, &lease, &mut watchdog, signals).await;
             watchdog.dismiss();
             self.report_left_behind(&running).await;
-            Ok((ended, running.has_not_begun()))
+            Ok((ended, running.exec_failed()))
         };
-        let ran: Result<_, Failure> = ran.await;
-        // Where nothing has run, another machine may do the job, whatever `--at-least` says.
-        let is_unused = self.arguments.at_least.is_some() && !matches!(ran, Ok((_, false)));
-        let still_held = if is_unused {
-            self.give_up(kept).await;
+        let outcome: Result<_, Failure> = outcome.await;
+        // If the command never started, ignore `--at-least` and release the lock at once, so that another
+        // machine can run the job.
+        let release_early = self.arguments.at_least.is_some() && !matches!(outcome, Ok((_, false)));
+        let still_held = if release_early {
+            self.release_ignoring_min_hold(keep_alive).await;
             true
         } else {
-            self.release(kept).await
+            self.release(keep_alive).await
         };
-        let ended = ran?.0;
-        let code = ended.map_or_else(StopReason::exit_code, child::code);
+        let ended = outcome?.0;
+        let code = ended.map_or_else(StopReason::exit_code, child::exit_code);
         if self.arguments.at_least.is_some() {
-            self.note_end(&resources, &token, code).await;
+            self.record_exit_in_note(&resources, &token, code).await;
         }
         let Ok(status) = ended else { return Ok(Exit::Code(code)) };
         if still_held {
-            let by = match status.signal() {
-                Some(by) => signals.came(by).await,
+            let received = match status.signal() {
+                Some(signal) => signals.wait_for_delivery(signal).await,
                 None => None,
             };
-            return Ok(by.map_or(Exit::Code(code), Exit::Signal));
+            return Ok(received.map_or(Exit::Code(code), Exit::Signal));
         }
         let message = format!("the command exited with code {code}, but the lock had already been lost");
         Err(Failure::new(LOST, message))
@@ -118,58 +129,63 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Says beside a lock that stays how its job has ended.
-    async fn note_end(&self, resources: &Resources, token: &Token, code: u8) {
+    /// Adds the job's exit code and end time to the note. With `--at-least`, the lock outlives the job, and
+    /// the note lets `redlock status` show that the job has finished.
+    async fn record_exit_in_note(&self, resources: &Resources, token: &Token, code: u8) {
         let Some(note) = &self.note else { return };
-        let note = Note::of_process(format!("{note}, ended with {code} at {}", time_of_day()));
-        let mut request = Annotate::new(resources, token, Some(note.as_str()), LAST_WORDS);
+        let note = Note::of_process(format!("{note}, ended with {code} at {}", utc_timestamp()));
+        let mut request = Annotate::new(resources, token, Some(note.as_str()), FINAL_REQUEST_TIMEOUT);
         request.shared = self.arguments.shared;
         join_all(self.nodes.iter().map(|node| node.annotate(request))).await;
     }
 
-    /// Waits until the command has ended, and stops it when it has to: that is the error.
+    /// Monitors the command until it ends. Returns its exit status, or the reason if the command had to be
+    /// stopped or the lock was lost.
     async fn watch(
         &self,
-        running: &mut Running,
+        running: &mut ChildProcess,
         lease: &Lease,
         watchdog: &mut Watchdog,
         signals: &mut Signals,
     ) -> Result<ExitStatus, StopReason> {
-        // Unlike tokio's, this clock counts the time in which the machine was suspended, as the lease does.
+        // Use the same clock as the lease. Unlike tokio's clock, it keeps counting while the machine is
+        // suspended.
         let clock = TokioRuntime::current();
         let start = clock.now();
-        // As of the last check: a lease that is over no longer says until when it was valid.
-        let (mut valid_until, mut noticed) = (start + lease.remaining(), Noticed::default());
+        // Remember the expiry time from the latest check, because a lease reports no remaining time once the
+        // lock is lost. The deadline for SIGKILL is based on this time.
+        let (mut valid_until, mut state) = (start + lease.remaining(), WatchState::default());
         loop {
-            let ran = clock.now() - start;
+            let elapsed = clock.now() - start;
             let (ended, received) =
-                self.until_next_check(running, lease, signals, ran, noticed.is_over).await;
-            let (now, left) = (clock.now(), lease.remaining());
-            if !left.is_zero() {
-                valid_until = now + left;
-                watchdog.valid_for(left);
+                self.until_next_check(running, lease, signals, elapsed, state.terminated_at_limit).await;
+            let (now, validity) = (clock.now(), lease.remaining());
+            if !validity.is_zero() {
+                valid_until = now + validity;
+                watchdog.valid_for(validity);
             }
-            let crash = ended.filter(|_| running.outlived_by().is_some());
+            let crash = ended.filter(|_| running.surviving_target().is_some());
             let ended = ended.filter(|_| crash.is_none());
             if let Some(status) = ended {
                 self.output.verbose(|| format!("the command ended: {status}"));
-                // Once the watchdog is dismissed, it can no longer begin to act after the check below.
+                // Dismiss the watchdog now, so that it cannot start to act after `has_acted` is read for the
+                // snapshot below.
                 if !watchdog.has_acted() {
                     watchdog.dismiss();
                 }
             }
-            let ran = now - start;
-            let seen = Seen {
+            let elapsed = now - start;
+            let snapshot = Snapshot {
                 has_ended: ended.is_some(),
                 crash,
-                left,
+                validity,
                 grace: self.grace,
                 has_stalled: watchdog.has_acted(),
-                is_over: self.is_over(ran, true),
-                waits_for_terminal: noticed.waits_for_terminal(now, self.arguments.ttl()),
+                time_limit_reached: self.has_reached_time_limit(elapsed, true),
+                waits_for_terminal: state.waits_for_terminal(now, self.arguments.ttl()),
             };
-            match (StopReason::of(&seen), ended) {
-                (None, Some(_)) if noticed.is_over => return Err(StopReason::AtMost),
+            match (StopReason::from_snapshot(&snapshot), ended) {
+                (None, Some(_)) if state.terminated_at_limit => return Err(StopReason::AtMost),
                 (None, Some(status)) => return Ok(status),
                 (None, None) => {
                     if let Some(signal) = received {
@@ -177,136 +193,166 @@ impl Supervisor<'_> {
                             running.tree.scan();
                             watchdog.update(&running.tree);
                         }
-                        // It may stop this process for a while, so look again then.
-                        self.pass_on(signal, running);
+                        // Forwarding SIGTSTP suspends this process for an unknown time, so start a new check
+                        // afterwards.
+                        self.forward_signal(signal, running);
                         continue;
                     }
-                    if self.is_over(ran, false) && !mem::replace(&mut noticed.is_over, true) {
+                    if self.has_reached_time_limit(elapsed, false)
+                        && !mem::replace(&mut state.terminated_at_limit, true)
+                    {
                         running.tree.scan();
                         self.report(StopReason::AtMost);
                         watchdog.update(&running.tree);
                         running.terminate();
                     }
                     watchdog.update(&running.tree);
-                    self.look_after(running, lease, watchdog, &mut noticed, now);
+                    self.do_housekeeping(running, lease, watchdog, &mut state, now);
                     reap_orphans(&[Some(running.pid()), watchdog.pid()]);
                 }
-                // If the watchdog has acted, it may have been killed before it could send SIGKILL.
-                (Some(why @ StopReason::EndedTooLate), _) if !seen.has_stalled => {
-                    self.report(why);
-                    return Err(why);
+                // The command has exited, so there is nothing to stop. The exception is a stall, which the
+                // next arm handles: the watchdog may have been killed before it could send SIGKILL.
+                (Some(reason @ StopReason::EndedTooLate), _) if !snapshot.has_stalled => {
+                    self.report(reason);
+                    return Err(reason);
                 }
-                (Some(why), _) => {
-                    let left = valid_until.saturating_duration_since(now);
-                    return match self.stop(why, running, lease, watchdog, left, noticed.is_over).await {
-                        StopReason::Crashed(_) if noticed.is_over => Err(StopReason::AtMost),
+                (Some(reason), _) => {
+                    let validity = valid_until.saturating_duration_since(now);
+                    return match self
+                        .stop(reason, running, lease, watchdog, validity, state.terminated_at_limit)
+                        .await
+                    {
+                        StopReason::Crashed(_) if state.terminated_at_limit => Err(StopReason::AtMost),
                         StopReason::Crashed(status) => Ok(status),
-                        why => Err(why),
+                        reason => Err(reason),
                     };
                 }
             }
         }
     }
 
-    /// Stops the command of a lock that is valid for another `left`.
+    /// Stops the job before the lock's remaining `validity` runs out, and returns the final stop reason.
+    /// `is_reported` says whether the message about `--at-most` has already been printed.
     async fn stop(
         &self,
-        why: StopReason,
-        running: &mut Running,
+        reason: StopReason,
+        running: &mut ChildProcess,
         lease: &Lease,
         watchdog: &mut Watchdog,
-        left: Duration,
+        validity: Duration,
         is_reported: bool,
     ) -> StopReason {
-        let left = left.saturating_sub(self.arguments.ttl() / RESERVE);
-        // The deadline is set first, because a scan takes a while on a busy machine.
-        let deadline = processes::now() + left.min(self.grace);
+        let validity = validity.saturating_sub(self.arguments.ttl() / KILL_MARGIN_DIVISOR);
+        // Compute the deadline before scanning the processes, because a scan can be slow on a busy machine.
+        let deadline = processes::now() + validity.min(self.grace);
         running.tree.scan();
         watchdog.update(&running.tree);
         watchdog.kill_at(deadline);
-        if !(is_reported && why == StopReason::AtMost) {
-            self.report(why);
+        if !(is_reported && reason == StopReason::AtMost) {
+            self.report(reason);
         }
-        if running.stop(deadline).await { why } else { self.outlast(running, lease, why).await }
+        if running.stop(deadline).await {
+            reason
+        } else {
+            self.hold_lock_for_survivors(running, lease, reason).await
+        }
     }
 
-    fn is_over(&self, ran: Duration, told: bool) -> bool {
-        self.over_after(told).is_some_and(|over| ran >= over)
+    /// Returns whether a command that has run for `elapsed` has reached `time_limit`.
+    fn has_reached_time_limit(&self, elapsed: Duration, after_sigterm: bool) -> bool {
+        self.time_limit(after_sigterm).is_some_and(|limit| elapsed >= limit)
     }
 
-    /// After which time the command is told to end, or with `told`, has to be stopped within the grace
-    /// period: with `--kill-after`, it may take longer to end than it could if the lock were lost.
-    fn over_after(&self, told: bool) -> Option<Duration> {
-        let longer = self.arguments.kill_after.unwrap_or_default().saturating_sub(self.grace);
-        Some(self.arguments.at_most?.saturating_add(if told { longer } else { Duration::ZERO }))
+    /// Returns the running time at which the next step of enforcing `--at-most` is due, or `None` without
+    /// that option.
+    ///
+    /// The first step is SIGTERM, at `--at-most`. With `after_sigterm`, the result is the start of the last
+    /// grace period before SIGKILL. That can be later, because the lock is still healthy and the command gets
+    /// the whole `--kill-after` to exit, even if that exceeds the grace period.
+    fn time_limit(&self, after_sigterm: bool) -> Option<Duration> {
+        let extra_time = self.arguments.kill_after.unwrap_or_default().saturating_sub(self.grace);
+        Some(self.arguments.at_most?.saturating_add(if after_sigterm { extra_time } else { Duration::ZERO }))
     }
 
-    /// Waits until the command ends, a signal comes, the lock is lost or it is time for a check.
+    /// Waits until the command ends, a signal arrives, the lock is lost, or the next periodic check is due.
+    /// Returns the exit status or the signal, if one of them ended the wait.
     async fn until_next_check(
         &self,
-        running: &mut Running,
+        running: &mut ChildProcess,
         lease: &Lease,
         signals: &mut Signals,
-        ran: Duration,
-        told: bool,
+        elapsed: Duration,
+        after_sigterm: bool,
     ) -> (Option<ExitStatus>, Option<Signal>) {
-        let over = self.over_after(told).map_or(MAX_SLEEP, |over| over.saturating_sub(ran));
-        let spare = self.spare(lease.remaining());
-        let next_check = spare.min(self.arguments.ttl() / CHECKS_PER_TTL).min(MAX_SLEEP).min(over);
-        let patience = self.arguments.kill_after.unwrap_or(self.grace);
+        let until_limit =
+            self.time_limit(after_sigterm).map_or(MAX_SLEEP, |limit| limit.saturating_sub(elapsed));
+        let until_stop = self.time_until_stop(lease.remaining());
+        let next_check =
+            until_stop.min(self.arguments.ttl() / CHECKS_PER_TTL).min(MAX_SLEEP).min(until_limit);
+        let timeout = self.arguments.kill_after.unwrap_or(self.grace);
         tokio::select! {
             biased;
-            // Signals come first, so that one sent to all processes at once is not mistaken for a crash.
+            // Check for signals first. If a signal is sent to all processes at once and kills the command,
+            // that exit must not be mistaken for a crash.
             signal = signals.next() => (None, Some(signal)),
-            status = running.ended(patience) => (Some(status), None),
+            status = running.wait(timeout) => (Some(status), None),
             () = lease.lost() => (None, None),
             () = sleep(next_check) => (None, None),
         }
     }
 
-    /// The command goes on: says what keeps it from that, and replaces a watchdog that has died.
-    fn look_after(
+    /// Does the periodic housekeeping while the job is running. Replaces a dead watchdog, and warns about a
+    /// suspended command, failing nodes, and processes that outlive the command.
+    fn do_housekeeping(
         &self,
-        running: &mut Running,
+        running: &mut ChildProcess,
         lease: &Lease,
         watchdog: &mut Watchdog,
-        noticed: &mut Noticed,
+        state: &mut WatchState,
         now: std::time::Instant,
     ) {
-        let since = noticed.stopped.map_or(now, |(_, since)| since);
-        noticed.stopped = running.stopped_by_terminal().map(|by| (by, since));
-        if noticed.stopped.is_some() && !mem::replace(&mut noticed.terminal, true) {
+        let since = state.suspended.map_or(now, |(_, since)| since);
+        state.suspended = running.stopped_by_terminal().map(|signal| (signal, since));
+        if state.suspended.is_some() && !mem::replace(&mut state.reported_terminal, true) {
             self.output.print(
                 "the command is suspended because it tried to use the terminal; run it with --foreground",
             );
         }
         self.monitor.check_minority();
         if watchdog.is_dead() {
-            self.replace(watchdog, running, lease, &mut noticed.watchdog);
+            self.replace_watchdog(watchdog, running, lease, &mut state.reported_watchdog_failure);
         }
-        if let Some(left) = running.outlived_by()
-            && !mem::replace(&mut noticed.rest, true)
+        if let Some(survivor) = running.surviving_target()
+            && !mem::replace(&mut state.reported_survivors, true)
         {
             self.output.print(format!(
-                "the command has ended, but {left} is still running; holding the lock until it exits"
+                "the command has ended, but {survivor} is still running; holding the lock until it exits"
             ));
         }
     }
 
-    /// Keeps the lock while there is something that SIGKILL does not end. When the lock is lost, this process
-    /// ends: then whoever has started it can end the rest.
-    async fn outlast(&self, running: &mut Running, lease: &Lease, why: StopReason) -> StopReason {
-        let Some(target) = running.tree.remaining() else { return why };
+    /// Keeps holding the lock until the processes that survived SIGKILL have exited, and then returns
+    /// `reason`.
+    ///
+    /// If the lock is lost first, this method returns `Lost` without waiting any longer. `redlock run` then
+    /// exits, so that its parent, such as a service manager, can kill the remaining processes.
+    async fn hold_lock_for_survivors(
+        &self,
+        running: &mut ChildProcess,
+        lease: &Lease,
+        reason: StopReason,
+    ) -> StopReason {
+        let Some(target) = running.tree.remaining() else { return reason };
         let resources = self.arguments.resources.join(", ");
         if lease.is_valid() {
             self.output.print(format!(
                 "{target} survived SIGKILL and may belong to another user; holding the lock on {resources} \
                  until it exits"
             ));
-            // Timers stand still while the machine is suspended.
+            // Wait in short steps, because timers do not advance while the machine is suspended.
             while lease.is_valid() {
                 if running.ends_within(MAX_SLEEP).await {
-                    return why;
+                    return reason;
                 }
             }
         }
@@ -314,35 +360,44 @@ impl Supervisor<'_> {
         StopReason::Lost
     }
 
-    /// Names the processes that outlive a stopped command, such as daemons.
-    async fn report_left_behind(&self, running: &Running) {
+    /// Prints the PIDs of any processes, such as daemons, that are still running after the command was
+    /// stopped.
+    async fn report_left_behind(&self, running: &ChildProcess) {
         if !running.was_stopped() || running.left_behind().is_empty() {
             return;
         }
-        // Some may be about to end.
-        sleep(LAST_LOOK).await;
-        let left = running.left_behind();
-        if !left.is_empty() {
+        // Wait briefly, so that processes that are already exiting are not reported.
+        sleep(LEFTOVER_EXIT_WAIT).await;
+        let pids = running.left_behind();
+        if !pids.is_empty() {
             self.output.print(format!(
                 "these processes were not stopped, and keep running without the lock on {}: {}",
                 self.arguments.resources.join(", "),
-                left.join(", ")
+                pids.join(", ")
             ));
         }
     }
 
-    /// How long it is until the command has to be stopped.
-    fn spare(&self, left: Duration) -> Duration {
-        left.saturating_sub(self.grace)
+    /// Returns how long the command may keep running before it must get SIGTERM, given the lock's remaining
+    /// `validity`.
+    fn time_until_stop(&self, validity: Duration) -> Duration {
+        validity.saturating_sub(self.grace)
     }
 
-    /// Replaces a watchdog that has died. When no other one starts, the next check tries again.
-    fn replace(&self, watchdog: &mut Watchdog, running: &mut Running, lease: &Lease, reported: &mut bool) {
-        // Everything else waits meanwhile.
-        let patience = (self.spare(lease.remaining()) / 2).min(WATCHDOG_RESTART);
-        match Watchdog::start(self.grace, patience) {
-            Ok(another) => {
-                *watchdog = another;
+    /// Starts a new watchdog in place of a dead one. If that fails, the next periodic check tries again, and
+    /// `reported` ensures that the error is printed only once.
+    fn replace_watchdog(
+        &self,
+        watchdog: &mut Watchdog,
+        running: &mut ChildProcess,
+        lease: &Lease,
+        reported: &mut bool,
+    ) {
+        // Keep the timeout short, because starting a watchdog blocks the supervisor's loop.
+        let timeout = (self.time_until_stop(lease.remaining()) / 2).min(WATCHDOG_RESTART_TIMEOUT);
+        match Watchdog::start(self.grace, timeout) {
+            Ok(replacement) => {
+                *watchdog = replacement;
                 watchdog.valid_for(lease.remaining());
                 watchdog.protect(&mut running.tree);
                 *reported = false;
@@ -356,19 +411,22 @@ impl Supervisor<'_> {
         }
     }
 
-    fn pass_on(&self, signal: Signal, running: &mut Running) {
+    /// Forwards a signal that this process has received to the command. SIGTSTP (Ctrl-Z) suspends both the
+    /// command and this process.
+    fn forward_signal(&self, signal: Signal, running: &mut ChildProcess) {
         if signal == Signal::TSTP {
-            // While this process is stopped the watchdog looks after the command. SIGCONT follows, and is
-            // passed on if the lock is still there.
+            // While this process is suspended, the watchdog stops the command if the lock is about to expire.
+            // The SIGCONT that resumes this process is forwarded only if the lock is still valid.
             let _ = running.signal(Signal::STOP);
-            signals::stop_myself();
+            signals::suspend_self();
             return;
         }
-        if ends_a_wait(signal) {
+        if requests_termination(signal) {
             running.stop_signals.retain(|earlier| *earlier != signal);
             running.stop_signals.push(signal);
         }
-        // The terminal has sent these to the whole group, if it can.
+        // With `--foreground`, the command is in our process group. The terminal sends these signals to its
+        // whole foreground group, so forwarding them would deliver them twice.
         let by_terminal =
             self.arguments.foreground && [Signal::INT, Signal::QUIT, Signal::WINCH].contains(&signal);
         if by_terminal && signals::is_foreground() {
@@ -379,38 +437,40 @@ impl Supervisor<'_> {
         if let Err(error) = running.signal(signal) {
             self.output.print(format!("cannot forward {name} to the command: {error}"));
         }
-        // A command that is stopped, by Ctrl-Z or because it wants the terminal, would not receive the signal
-        // that ends it.
-        if ends_a_wait(signal) {
+        // Resume the command in case Ctrl-Z or an attempt to use the terminal has suspended it. A suspended
+        // process would not handle the termination signal.
+        if requests_termination(signal) {
             let _ = running.signal(Signal::CONT);
         }
     }
 
-    fn report(&self, why: StopReason) {
+    fn report(&self, reason: StopReason) {
         let resources = self.arguments.resources.join(", ");
-        self.output.print(why.message(&resources, || self.monitor.summary()));
+        self.output.print(reason.message(&resources, || self.monitor.summary()));
     }
 
-    /// Releases the lock before its minimum has passed, as the parts of a lock can do without one.
-    async fn give_up(&self, kept: KeepAlive) {
-        let lock = kept.stop();
+    /// Releases the lock at once, ignoring `--at-least`. A normal unlock would respect the minimum hold time,
+    /// so this method rebuilds the lock from its parts without that minimum.
+    async fn release_ignoring_min_hold(&self, keep_alive: KeepAlive) {
+        let lock = keep_alive.stop();
         let (resources, token) = (lock.resources().clone(), lock.token().clone());
         let mut parts = lock.into_parts();
         parts.min_hold = None;
         if let Ok(lock) = self.redlock.from_parts(&parts).await {
             self.release(lock.keep_alive()).await;
         } else {
-            // A user that may not extend the lock cannot take it over either, but may still remove its keys.
-            let mut request = Release::new(&resources, &token, LAST_WORDS);
+            // Rebuilding fails if the Redis user is not allowed to extend locks. Such a user may still be
+            // allowed to delete the keys, so send the release to each node directly.
+            let mut request = Release::new(&resources, &token, FINAL_REQUEST_TIMEOUT);
             request.shared = self.arguments.shared;
             join_all(self.nodes.iter().map(|node| node.release(request))).await;
         }
     }
 
-    /// Whether the lock was still held, as far as anybody knows.
-    async fn release(&self, kept: KeepAlive) -> bool {
-        let valid = kept.is_valid();
-        match kept.unlock().await {
+    /// Releases the lock. Returns `false` only if the nodes report that the lock was no longer held.
+    async fn release(&self, keep_alive: KeepAlive) -> bool {
+        let valid = keep_alive.is_valid();
+        match keep_alive.unlock().await {
             Ok(UnlockOutcome::NotHeld) => false,
             Ok(UnlockOutcome::Kept { remaining, .. }) => {
                 self.output.verbose(|| format!("the lock remains held for another {}", readable(remaining)));
@@ -431,37 +491,47 @@ impl Supervisor<'_> {
     }
 }
 
-/// What has been noticed of a command that runs. It is said once.
+/// The state that the supervisor keeps between checks, mainly so that it prints each warning only once.
 #[derive(Default)]
-struct Noticed {
-    /// Since when it is stopped, as it wants the terminal, and by which signal.
-    stopped: Option<(Signal, std::time::Instant)>,
-    terminal: bool,
-    /// Whether it has been told to end, after `--at-most`.
-    is_over: bool,
-    watchdog: bool,
-    rest: bool,
+struct WatchState {
+    /// The signal and the time at which the command was suspended for trying to use the terminal, if it is
+    /// still suspended.
+    suspended: Option<(Signal, std::time::Instant)>,
+    reported_terminal: bool,
+    /// Whether the job has been sent SIGTERM because it reached `--at-most`.
+    terminated_at_limit: bool,
+    reported_watchdog_failure: bool,
+    reported_survivors: bool,
 }
 
-impl Noticed {
-    fn waits_for_terminal(&self, now: std::time::Instant, longest: Duration) -> Option<Signal> {
-        let (by, since) = self.stopped?;
-        (now.saturating_duration_since(since) >= longest).then_some(by)
+impl WatchState {
+    /// Returns the signal that suspended the command, if the command has been waiting for the terminal for at
+    /// least `limit`.
+    fn waits_for_terminal(&self, now: std::time::Instant, limit: Duration) -> Option<Signal> {
+        let (signal, since) = self.suspended?;
+        (now.saturating_duration_since(since) >= limit).then_some(signal)
     }
 }
 
-/// The variable with the names.
-pub(crate) const RESOURCES: &str = "REDLOCK_RESOURCES";
-/// A command that starts its successor in the background would make the variable longer each time.
+/// The environment variable that tells the command which names are locked.
+pub(crate) const RESOURCES_VARIABLE: &str = "REDLOCK_RESOURCES";
+/// The maximum number of entries in `REDLOCK_HOLDERS`. Without a limit, the variable would grow forever if
+/// each command started the next `redlock run` in the background.
 const MAX_HOLDERS: usize = 16;
+/// The minimum number of times per TTL that the supervisor checks the command and the lock.
 const CHECKS_PER_TTL: u32 = 20;
-/// SIGKILL is due this share of the TTL before the end of the lock, as it may come late on a busy machine.
-const RESERVE: u32 = 30;
-const LAST_LOOK: Duration = Duration::from_millis(100);
-/// How long the nodes may take to store how a job has ended.
-const LAST_WORDS: Duration = Duration::from_millis(500);
-/// How long a watchdog may take to start.
-const WATCHDOG_START: Duration = Duration::from_secs(5);
-const WATCHDOG_RESTART: Duration = Duration::from_secs(1);
-/// Timers stand still while the machine is suspended.
+/// The TTL divided by this number is the safety margin between SIGKILL and the lock's expiry. The margin is
+/// needed because the signal may be late on a busy machine.
+const KILL_MARGIN_DIVISOR: u32 = 30;
+/// How long leftover processes get to exit before they are reported.
+const LEFTOVER_EXIT_WAIT: Duration = Duration::from_millis(100);
+/// The timeout for the requests that are sent directly to the nodes at the end of a run, to update the note
+/// or to remove the keys.
+const FINAL_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long to wait for the first watchdog to become ready.
+const WATCHDOG_START_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a replacement watchdog to become ready.
+const WATCHDOG_RESTART_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest sleep between two checks. Timers do not advance while the machine is suspended, so a longer
+/// sleep would delay noticing an expired lock after a resume.
 const MAX_SLEEP: Duration = Duration::from_secs(1);

@@ -1,4 +1,6 @@
-//! The certificates for `rediss://`, from the files that `redis-cli` takes, too.
+//! Loads the certificates for `rediss://` nodes from `--cacert`, `--cert` and `--key`, which work like the
+//! `redis-cli` options with the same names. The files are read again for every connection, so a long run
+//! picks up renewed certificates.
 
 use std::{fs, io, path::Path};
 
@@ -13,7 +15,8 @@ use crate::{
     exit::{Failure, USAGE},
 };
 
-/// A node whose connections each have the certificates that are in the files by then, as these are renewed.
+/// Creates a backend that reloads the certificate files each time it connects, because certificates may be
+/// renewed while the command runs. `certificates` is used only for an initial check of the configuration.
 pub(crate) fn open(
     url: &str,
     certificates: TlsCertificates,
@@ -30,31 +33,33 @@ pub(crate) fn open(
     Ok(node.with_name(checked.name().unwrap_or_default()))
 }
 
-/// Those that the arguments name; `None` without any.
+/// Reads the certificate files that the options name, or returns `None` if no such option was given.
 pub(crate) fn certificates(nodes: &Nodes) -> Result<Option<TlsCertificates>, Failure> {
     let root_cert = read(nodes.cacert.as_deref(), "CERTIFICATE")?;
     let client_cert = read(nodes.cert.as_deref(), "CERTIFICATE")?;
-    let client_key = read(nodes.key.as_deref(), KEY)?;
+    let client_key = read(nodes.key.as_deref(), KEY_LABEL)?;
     let client = client_cert.zip(client_key);
     let client_tls = client.map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
-    let are_given = root_cert.is_some() || client_tls.is_some();
-    Ok(are_given.then_some(TlsCertificates { client_tls, root_cert }))
+    let has_any = root_cert.is_some() || client_tls.is_some();
+    Ok(has_any.then_some(TlsCertificates { client_tls, root_cert }))
 }
 
-/// Without what is wanted in it, an authority's file would mean that nobody is trusted.
-fn read(file: Option<&Path>, wanted: &str) -> Result<Option<Vec<u8>>, Failure> {
+/// Reads a PEM file, and checks that it contains a block with the given `label`. Without the check, a CA file
+/// that contains no certificate would be accepted, and no server would be trusted.
+fn read(file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>>, Failure> {
     let Some(file) = file else { return Ok(None) };
-    let wrong = |what: String| Failure::new(USAGE, format!("{}: {what}", file.display()));
-    let text = fs::read(file).map_err(|error| wrong(format!("cannot read the file: {error}")))?;
+    let invalid_file = |problem: String| Failure::new(USAGE, format!("{}: {problem}", file.display()));
+    let text = fs::read(file).map_err(|error| invalid_file(format!("cannot read the file: {error}")))?;
     let content = String::from_utf8_lossy(&text);
-    // A certificate's file may have an encrypted key as well, which nobody reads.
-    if wanted == KEY && content.contains("ENCRYPTED") {
-        Err(wrong("the key is encrypted; use a key without a passphrase".to_owned()))
-    } else if content.contains(&format!("{wanted}-----")) {
+    // Reject encryption only when reading the key. A certificate file may also contain an encrypted key, but
+    // that key is never used.
+    if label == KEY_LABEL && content.contains("ENCRYPTED") {
+        Err(invalid_file("the key is encrypted; use a key without a passphrase".to_owned()))
+    } else if content.contains(&format!("{label}-----")) {
         Ok(Some(text))
     } else {
-        Err(wrong(format!("the file contains no {wanted} in PEM format")))
+        Err(invalid_file(format!("the file contains no {label} in PEM format")))
     }
 }
 
-const KEY: &str = "PRIVATE KEY";
+const KEY_LABEL: &str = "PRIVATE KEY";

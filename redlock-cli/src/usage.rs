@@ -1,4 +1,6 @@
-//! What is wrong with a command line.
+//! Turns clap's parse errors into short messages. For common mistakes, such as a missing `--` before the
+//! command, this module replaces clap's text with a specific suggestion. It also has the helpers for
+//! classifying and quoting the words of a command line.
 
 use std::ffi::{OsStr, OsString};
 
@@ -7,26 +9,28 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-/// What clap says, without blank lines and `error: `; or something better.
+/// Returns the message for a parse error. A recognized mistake gets a specific suggestion. Any other error
+/// gets clap's message, without its blank lines and its `error: ` prefix.
 pub(crate) fn explain(error: &clap::Error, definitions: &Command, line: &[OsString]) -> String {
-    let better = match error.kind() {
+    let suggestion = match error.kind() {
         ErrorKind::MissingSubcommand => {
             Some(format!("no subcommand was given; use one of: {}", subcommands(definitions).join(", ")))
         }
-        ErrorKind::InvalidSubcommand => transposed(error, definitions),
+        ErrorKind::InvalidSubcommand => suggest_transposed_subcommand(error, definitions),
         ErrorKind::UnknownArgument => {
-            flock_timeout(error, line).or_else(|| without_dashes(definitions, line))
+            suggest_wait_option(error, line).or_else(|| suggest_double_dash(definitions, line))
         }
-        ErrorKind::MissingRequiredArgument => without_dashes(definitions, line),
+        ErrorKind::MissingRequiredArgument => suggest_double_dash(definitions, line),
         _ => None,
     };
-    if let Some(better) = better {
-        let of = if line.get(1).is_some_and(|word| word == "run") { "run " } else { "" };
-        return format!("{better}\nFor more information, try 'redlock {of}--help'.");
+    if let Some(suggestion) = suggestion {
+        let subcommand_prefix = if line.get(1).is_some_and(|word| word == "run") { "run " } else { "" };
+        return format!("{suggestion}\nFor more information, try 'redlock {subcommand_prefix}--help'.");
     }
     let text = error.render().to_string();
     let lines = text.strip_prefix("error: ").unwrap_or(&text).lines().map(str::trim);
-    // The second tip would make an argument of the command out of an option with a typing error.
+    // Drop clap's tip to put an unknown option after `--`. Following it would pass a mistyped `redlock`
+    // option to the user's command.
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("tip: to pass "));
     lines.collect::<Vec<_>>().join("\n")
 }
@@ -35,8 +39,9 @@ fn subcommands(definitions: &Command) -> Vec<&str> {
     definitions.get_subcommands().filter(|known| !known.is_hide_set()).map(Command::get_name).collect()
 }
 
-/// clap finds no similarity between short words with the same letters, such as `rnu` and `run`.
-fn transposed(error: &clap::Error, definitions: &Command) -> Option<String> {
+/// Suggests the subcommand that has the same letters as the mistyped word, such as `run` for `rnu`. clap's
+/// own suggestions miss such typos in short words.
+fn suggest_transposed_subcommand(error: &clap::Error, definitions: &Command) -> Option<String> {
     let sorted = |word: &str| {
         let mut letters: Vec<char> = word.chars().collect();
         letters.sort_unstable();
@@ -47,8 +52,9 @@ fn transposed(error: &clap::Error, definitions: &Command) -> Option<String> {
     Some(format!("unrecognized subcommand '{given}'\ntip: a similar subcommand exists: '{meant}'"))
 }
 
-/// Suggests `--wait` for flock's `--timeout`. clap would suggest `--at-most`, which stops the command.
-fn flock_timeout(error: &clap::Error, line: &[OsString]) -> Option<String> {
+/// Suggests `--wait` to a user who typed `--timeout`, which is that option's name in flock(1). clap would
+/// suggest `--at-most`, which stops the command instead of limiting the wait.
+fn suggest_wait_option(error: &clap::Error, line: &[OsString]) -> Option<String> {
     let Some(ContextValue::String(given)) = error.get(ContextKind::InvalidArg) else { return None };
     (given == "--timeout" && line.get(1)? == "run").then(|| {
         "unexpected argument '--timeout' found\ntip: to limit how long to wait for the lock, use '--wait'"
@@ -56,10 +62,12 @@ fn flock_timeout(error: &clap::Error, line: &[OsString]) -> Option<String> {
     })
 }
 
-/// The usual mistake: `redlock run job true`. The corrected line ends with the name of the command, as its
-/// arguments may be secrets. So may be anything in a line with an `@`: a password with blanks falls apart
-/// into words.
-fn without_dashes(definitions: &Command, line: &[OsString]) -> Option<String> {
+/// Suggests a corrected command line if the `--` before the command is missing, as in `redlock run job true`.
+///
+/// The suggestion omits the command's arguments, because they may be secrets. If any word contains an `@`,
+/// only a generic example is shown: the line probably has credentials, and a password with spaces may have
+/// been split into several words.
+fn suggest_double_dash(definitions: &Command, line: &[OsString]) -> Option<String> {
     let (action, words) = line.get(1..)?.split_first()?;
     if action != "run" || words.iter().any(|word| word == "--") {
         return None;
@@ -68,7 +76,7 @@ fn without_dashes(definitions: &Command, line: &[OsString]) -> Option<String> {
     let mut shown = vec!["redlock".to_owned(), "run".to_owned()];
     let mut has_resource = false;
     let mut rest = words.iter();
-    let (mut command, mut is_line) = (None, false);
+    let (mut command, mut needs_shell) = (None, false);
     while let Some(word) = rest.next() {
         shown.push(quoted(word));
         match classify(run, &word.to_string_lossy())? {
@@ -76,7 +84,7 @@ fn without_dashes(definitions: &Command, line: &[OsString]) -> Option<String> {
             Word::OptionBeforeValue(_) => shown.push(quoted(rest.next()?)),
             Word::Value if has_resource => {
                 command = shown.pop();
-                is_line = rest.len() == 0 && is_shell_line(word);
+                needs_shell = rest.len() == 0 && is_shell_line(word);
                 break;
             }
             Word::Value => has_resource = true,
@@ -85,23 +93,23 @@ fn without_dashes(definitions: &Command, line: &[OsString]) -> Option<String> {
     if !has_resource {
         return None;
     }
-    let begin = if command.is_some() {
+    let intro = if command.is_some() {
         "the `--` before the command is missing; write: "
     } else {
         "no command was given; put it after `--`, as in: "
     };
     if words.iter().any(|word| word.as_encoded_bytes().contains(&b'@')) {
-        return Some(format!("{begin}redlock run [OPTIONS] RESOURCE... -- COMMAND"));
+        return Some(format!("{intro}redlock run [OPTIONS] RESOURCE... -- COMMAND"));
     }
-    shown.push(if is_line { "-- sh -c" } else { "--" }.to_owned());
+    shown.push(if needs_shell { "-- sh -c" } else { "--" }.to_owned());
     shown.push(command.unwrap_or_else(|| "COMMAND".to_owned()));
     if rest.next().is_some() {
         shown.push("...".to_owned());
     }
-    Some(begin.to_owned() + &shown.join(" "))
+    Some(intro.to_owned() + &shown.join(" "))
 }
 
-/// Whether it is a line for a shell, and not the name of a program.
+/// Returns whether `word` contains whitespace, which suggests a shell command line instead of a program name.
 pub(crate) fn is_shell_line(word: &OsStr) -> bool {
     word.to_string_lossy().contains(char::is_whitespace)
 }
@@ -114,6 +122,7 @@ pub(crate) enum Word<'a> {
     OptionWithValue(&'a Arg, &'a str),
     /// An option whose value is the next word.
     OptionBeforeValue(&'a Arg),
+    /// A positional argument, such as a lock name.
     Value,
 }
 
@@ -144,7 +153,7 @@ pub(crate) fn classify<'a>(subcommand: &'a Command, word: &'a str) -> Option<Wor
     Some(Word::Flag)
 }
 
-/// As a shell reads it.
+/// Quotes `word` if necessary, so that the user can paste it into a shell.
 pub(crate) fn quoted(word: &OsStr) -> String {
     let word = word.to_string_lossy();
     let is_plain = |letter: char| letter.is_alphanumeric() || "-_=./:,+%".contains(letter);

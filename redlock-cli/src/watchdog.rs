@@ -1,7 +1,9 @@
-//! A process beside `redlock run`, for when that one cannot stop the command: it was killed, or hangs.
+//! Implements the watchdog, a second process that stops the command if `redlock run` is killed or hangs.
+//! Without it, the command would keep running after the lock expires.
 //!
-//! A pipe leads to it, over which it learns until when the lock is valid, and what to stop. Both processes
-//! read the same clock of the system, so an instant means the same to both.
+//! `redlock run` sends messages through a pipe to tell the watchdog which processes to stop and when the lock
+//! expires. The watchdog acts if the pipe closes unexpectedly, or if the lock is about to expire. Times in
+//! the messages are absolute, which works because both processes read the same system-wide clock.
 
 use std::{
     collections::BTreeSet,
@@ -24,12 +26,12 @@ use crate::{
     exit::{LOST, OS_ERROR, SUCCESS},
     output::Output,
     process_tree::{Job, ProcessTree, Target},
-    processes::{ProcessId, Stat, now, own_program, stat},
-    signals::PASSED_ON,
+    processes::{ProcessId, Stat, current_exe_command, now, stat},
+    signals::FORWARDED,
 };
 
-/// The watchdog, seen from `redlock run`. When it is dropped, the command is stopped, unless the watchdog was
-/// dismissed.
+/// The handle through which `redlock run` controls its watchdog process. Dropping the handle without calling
+/// `dismiss` closes the pipe, which makes the watchdog stop the command.
 #[derive(Debug)]
 pub(crate) struct Watchdog {
     process: Child,
@@ -40,37 +42,39 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Starts a watchdog that leaves `grace` between SIGTERM and SIGKILL, and waits for up to `patience`
-    /// until it is ready.
+    /// Starts a watchdog that allows `grace` between SIGTERM and SIGKILL, and waits up to `timeout` for it to
+    /// become ready.
     ///
-    /// A signal that is sent to all processes at once can end a watchdog that does not ignore it yet; then
-    /// another one is started.
-    pub(crate) fn start(grace: Duration, patience: Duration) -> io::Result<Self> {
+    /// A signal sent to all processes at once can kill a new watchdog before it has installed its signal
+    /// handlers, so this function tries several times.
+    pub(crate) fn start(grace: Duration, timeout: Duration) -> io::Result<Self> {
         let start = Instant::now();
         for _ in 0..MAX_STARTS {
             let mut watchdog = Self::spawn(grace)?;
             let stdout = watchdog.process.stdout.as_mut();
-            if stdout.is_some_and(|stdout| is_ready(stdout, patience.saturating_sub(start.elapsed()))) {
+            if stdout.is_some_and(|stdout| wait_until_ready(stdout, timeout.saturating_sub(start.elapsed())))
+            {
                 return Ok(watchdog);
             }
-            watchdog.end(Duration::ZERO);
+            watchdog.shut_down(Duration::ZERO);
         }
         Err(io::Error::new(io::ErrorKind::TimedOut, "the process did not become ready in time"))
     }
 
     fn spawn(grace: Duration) -> io::Result<Self> {
-        let mut command = own_program()?;
+        let mut command = current_exe_command()?;
         command
             .arg("watchdog")
             .arg(grace.as_millis().to_string())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        // What ends the group of `redlock run` must not end the watchdog with it.
+        // Give the watchdog its own process group, so that it survives a signal that kills the group of
+        // `redlock run`.
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let mut process = command.spawn()?;
         let pipe = process.stdin.take();
         if let Some(pipe) = &pipe {
-            // A watchdog that does not read must not block `redlock run`.
+            // Make the pipe non-blocking, so that `redlock run` does not hang if the watchdog stops reading.
             ioctl_fionbio(pipe, true)?;
         }
         Ok(Self { process, pipe, grace, known: BTreeSet::new() })
@@ -93,9 +97,9 @@ impl Watchdog {
         }
     }
 
-    /// The lock is valid for another `left`.
-    pub(crate) fn valid_for(&mut self, left: Duration) {
-        self.send(&Message::ValidUntil(now() + left));
+    /// Tells the watchdog that the lock remains valid for `validity` from now.
+    pub(crate) fn valid_for(&mut self, validity: Duration) {
+        self.send(&Message::ValidUntil(now() + validity));
     }
 
     /// Tells the watchdog that the job is getting SIGTERM, and must be killed at `deadline`.
@@ -111,32 +115,36 @@ impl Watchdog {
         matches!(self.process.try_wait(), Ok(Some(_)) | Err(_))
     }
 
-    /// Whether it has begun to stop the command, as `redlock run` did not run. It writes a byte before its
-    /// first signal: its exit code would be lost when it is killed.
+    /// Returns whether the watchdog has begun to stop the command because `redlock run` was unresponsive.
+    ///
+    /// The watchdog announces this by writing a byte to its standard output before it sends the first signal.
+    /// An exit code would not be reliable, because the watchdog may be killed before it exits.
     pub(crate) fn has_acted(&self) -> bool {
         self.process.stdout.as_ref().is_some_and(|stdout| ioctl_fionread(stdout).is_ok_and(|bytes| bytes > 0))
     }
 
-    /// Ends the watchdog. If it has begun to stop the job, it may finish first, because it may know members
-    /// that have since lost their parents.
+    /// Tells the watchdog to exit, and waits for it. If the watchdog is already stopping the job, it gets
+    /// time to finish, because it may know about orphaned processes that `redlock run` can no longer
+    /// identify.
     pub(crate) fn dismiss(&mut self) {
         self.send(&Message::Done);
-        self.end(if self.has_acted() { self.grace + PATIENCE } else { PATIENCE });
+        self.shut_down(if self.has_acted() { self.grace + EXIT_TIMEOUT } else { EXIT_TIMEOUT });
     }
 
-    /// A watchdog that is stopped does not read the pipe, but it can be killed.
-    fn end(&mut self, patience: Duration) {
+    /// Closes the pipe and waits up to `timeout` for the watchdog to exit, then kills it. Killing is
+    /// necessary because a suspended watchdog never notices that the pipe has closed.
+    fn shut_down(&mut self, timeout: Duration) {
         drop(self.pipe.take());
-        if !self.ends_within(patience) {
+        if !self.ends_within(timeout) {
             let _ = self.process.kill();
-            self.ends_within(PATIENCE);
+            self.ends_within(EXIT_TIMEOUT);
         }
     }
 
-    fn ends_within(&mut self, patience: Duration) -> bool {
+    fn ends_within(&mut self, timeout: Duration) -> bool {
         let start = Instant::now();
         while !self.is_dead() {
-            if start.elapsed() >= patience {
+            if start.elapsed() >= timeout {
                 return false;
             }
             thread::sleep(Duration::from_millis(1));
@@ -144,17 +152,19 @@ impl Watchdog {
         true
     }
 
-    /// Returns whether the message was sent. Messages are so short that the pipe never takes only a part.
+    /// Sends a message without blocking, and returns whether that succeeded. Messages are short enough for
+    /// pipe writes to be atomic, so a message is never sent partially.
     fn send(&mut self, message: &Message) -> bool {
         self.pipe.as_mut().is_some_and(|pipe| pipe.write_all(message.line().as_bytes()).is_ok())
     }
 }
 
-/// Waits until the watchdog reports that it ignores signals.
-fn is_ready(stdout: &mut ChildStdout, patience: Duration) -> bool {
-    let end = Instant::now() + patience;
+/// Waits up to `timeout` for the byte that the watchdog writes once it has installed its signal handlers.
+/// Returns whether the byte arrived.
+fn wait_until_ready(stdout: &mut ChildStdout, timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
     loop {
-        let left = Timespec::try_from(end.saturating_duration_since(Instant::now()));
+        let left = Timespec::try_from(deadline.saturating_duration_since(Instant::now()));
         match poll(&mut [PollFd::new(&stdout, PollFlags::IN)], left.ok().as_ref()) {
             Err(rustix::io::Errno::INTR) => {}
             ready => return ready.is_ok_and(|ready| ready > 0) && stdout.read_exact(&mut [0]).is_ok(),
@@ -162,12 +172,19 @@ fn is_ready(stdout: &mut ChildStdout, patience: Duration) -> bool {
     }
 }
 
+/// A message from `redlock run` to the watchdog, sent as one line of text. Times are readings of
+/// `processes::now`.
 #[derive(Debug, PartialEq, Eq)]
 enum Message {
+    /// Names the job that the watchdog must stop if `redlock run` fails.
     Protect(Job),
+    /// Names another process that belongs to the job.
     Member(ProcessId),
+    /// Announces the time at which the lock's validity ends.
     ValidUntil(Duration),
+    /// Announces that `redlock run` is sending SIGTERM to the job, and that SIGKILL is due at this time.
     KillAt(Duration),
+    /// Tells the watchdog to exit without stopping the job.
     Done,
 }
 
@@ -199,18 +216,20 @@ impl Message {
     }
 }
 
-/// Watches until it is dismissed, or has stopped the command. Returns the exit code.
+/// Implements `redlock watchdog`: runs until the watchdog is dismissed or has stopped the command, and
+/// returns the exit code.
 pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
-    // This must happen before the watchdog reports that it is ready. Later, its parent may be another
-    // process.
+    // Look up `redlock run` before reporting readiness. After that, `redlock run` may be killed, and the
+    // parent would be a different process.
     let supervisor = getppid().and_then(|parent| stat(parent.as_raw_pid()));
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return OS_ERROR;
     };
-    // A service manager that signals all processes at once does not mean the watchdog.
+    // Ignore termination signals. A service manager may signal all processes of a service at once, and the
+    // watchdog has to outlive the command.
     let entered = runtime.enter();
     let _ignored: Vec<_> =
-        PASSED_ON.iter().map(|which| signal(SignalKind::from_raw(which.as_raw()))).collect();
+        FORWARDED.iter().map(|which| signal(SignalKind::from_raw(which.as_raw()))).collect();
     drop(entered);
     let (sender, messages) = channel();
     let read = move || {
@@ -223,25 +242,30 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
     if thread::Builder::new().spawn(read).is_err() {
         return OS_ERROR;
     }
-    let report = || drop(io::stdout().write_all(b".").and_then(|()| io::stdout().flush()));
-    report();
-    let Some((mut tree, deadline, why)) = receive(&messages, grace, supervisor) else { return SUCCESS };
-    why.inspect(|_| report());
+    // The first byte tells `redlock run` that the watchdog is ready. A second byte tells it that the watchdog
+    // is stopping the command.
+    let notify_supervisor = || drop(io::stdout().write_all(b".").and_then(|()| io::stdout().flush()));
+    notify_supervisor();
+    let Some((mut tree, deadline, reason)) = wait_for_trigger(&messages, grace, supervisor) else {
+        return SUCCESS;
+    };
+    reason.inspect(|_| notify_supervisor());
     tree.scan();
-    // The signal comes before the message, so that a problem with standard error cannot delay it.
+    // Send SIGTERM before printing, so that a problem with standard error cannot delay the signal.
     tree.terminate();
-    why.inspect(|why| output.print(format!("{why}: stopping the command")));
+    reason.inspect(|reason| output.print(format!("{reason}: stopping the command")));
     runtime.block_on(tree.stop(deadline, || ()));
-    if let Some(left) = why.and(tree.remaining()) {
-        output.print(format!("{left} survived SIGKILL, and is still running without the lock"));
+    if let Some(survivor) = reason.and(tree.remaining()) {
+        output.print(format!("{survivor} survived SIGKILL, and is still running without the lock"));
     }
-    why.map_or(SUCCESS, |_| LOST)
+    reason.map_or(SUCCESS, |_| LOST)
 }
 
-/// Waits until the watchdog has to act, or returns `None` if it is dismissed.
+/// Processes messages until the watchdog has to stop the job, or returns `None` if the watchdog is dismissed.
 ///
-/// Returns the job, the deadline for SIGKILL, and the reason unless `redlock run` has already reported it.
-fn receive(
+/// Returns the job's processes, the deadline for SIGKILL, and the reason to print. The reason is `None` if
+/// `redlock run` began to stop the job itself and has already printed why.
+fn wait_for_trigger(
     messages: &Receiver<Message>,
     grace: Duration,
     supervisor: Option<Stat>,
@@ -256,41 +280,47 @@ fn receive(
     };
     tree.watchdog = Some(getpid());
     let mut kill_at = None;
-    let (deadline, why) = loop {
-        // `redlock run` stops the command `grace` before the end. If it has not when half of that is left, it
-        // hangs.
+    let (deadline, reason) = loop {
+        // `redlock run` normally starts to stop the command one grace period before the lock expires. If it
+        // has not done so halfway through that period, assume that it hangs.
         let act_at = kill_at.unwrap_or_else(|| valid_until.saturating_sub(grace / 2));
         match messages.recv_timeout(act_at.saturating_sub(now()).min(MAX_SLEEP)) {
             Ok(Message::Member(member)) => tree.members.extend([member]),
             Ok(Message::ValidUntil(at)) => valid_until = at,
             Ok(Message::KillAt(at)) => kill_at = Some(at),
             Ok(Message::Done) => return None,
-            Err(RecvTimeoutError::Disconnected) => break (valid_until.min(now() + grace), Some(GONE)),
-            // If `redlock run` has begun to stop the command, it is responsive, and there is nothing to
-            // report.
-            Err(_) if now() >= act_at => break (valid_until, kill_at.is_none().then_some(SILENT)),
+            Err(RecvTimeoutError::Disconnected) => {
+                break (valid_until.min(now() + grace), Some(SUPERVISOR_KILLED));
+            }
+            // If `redlock run` has sent `KillAt`, it is stopping the command itself and has printed why, so
+            // the watchdog only backs it up and reports nothing.
+            Err(_) if now() >= act_at => {
+                break (valid_until, kill_at.is_none().then_some(SUPERVISOR_UNRESPONSIVE));
+            }
             Ok(Message::Protect(_)) | Err(_) => {}
         }
     };
     tree.is_terminated = kill_at.is_some();
-    Some((tree, kill_at.unwrap_or(deadline), why))
+    Some((tree, kill_at.unwrap_or(deadline), reason))
 }
 
-/// Timers stand still while the machine is suspended.
+/// The longest sleep between two readings of the clock. Timers do not advance while the machine is suspended,
+/// so a longer sleep could overrun the lock's expiry after a resume.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
-/// How many watchdogs may be ended by signals that they do not ignore yet.
+/// The number of attempts to start a watchdog. A signal can kill a new watchdog before it has installed its
+/// handlers.
 const MAX_STARTS: u32 = 5;
-/// How long a watchdog may take to end.
-const PATIENCE: Duration = Duration::from_secs(1);
-const GONE: &str = "redlock was killed";
-const SILENT: &str = "redlock is not responding";
+/// How long to wait for the watchdog process to exit.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
+const SUPERVISOR_KILLED: &str = "redlock was killed";
+const SUPERVISOR_UNRESPONSIVE: &str = "redlock is not responding";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn messages_survive_the_pipe() {
+    fn watchdog_messages_round_trip_and_malformed_lines_are_rejected() {
         let at = Duration::from_millis(123_456);
         let job =
             |id| Job { command: Target::from_raw(id).unwrap(), start: 7, holder: "5d0c61e2".to_owned() };

@@ -1,4 +1,7 @@
-//! What a call asks for.
+//! The options of one call that acquires a lock, before and after validation.
+//!
+//! The methods of `LockRequest` collect the caller's choices in [`Options`]. When the request is awaited,
+//! [`AcquireParams::new`] validates them once, and every attempt of the call uses the result.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,10 +14,11 @@ use crate::{
     validation_error::InvalidRequest,
 };
 
-/// Each is a name in memory, and one that a call which is refused asks the nodes for.
+/// The maximum number of permits of a semaphore. The number is limited because each permit is a name in
+/// memory, and because a call that finds its first choice held reads the state of all permits from the nodes.
 pub(crate) const MAX_PERMITS: u32 = 10_000;
 
-/// The options of one call.
+/// The options of one call, which have not been validated yet. They start with the lock manager's settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) retry: RetryPolicy,
@@ -22,30 +26,33 @@ pub(crate) struct Options {
     /// Whether the lock has a fencing token.
     pub(crate) fenced: bool,
     pub(crate) note: Option<Note>,
-    /// Whether the call has set its retry count itself.
-    pub(crate) counts_retries: bool,
-    /// Whether the call has set its timeout itself.
+    /// Whether the retry count was set on this call, rather than inherited from the lock manager.
+    pub(crate) sets_retry_count: bool,
+    /// Whether the acquire timeout was set on this call, rather than inherited from the lock manager.
     pub(crate) sets_timeout: bool,
-    /// Whether the call has set delays of its own.
+    /// Whether custom retry delays were set on this call, rather than inherited from the lock manager.
     pub(crate) sets_delays: bool,
-    /// Whether one of the names is enough.
-    pub(crate) one_of: bool,
-    /// How many permits a semaphore has; 0 for a lock.
+    /// Whether the call acquires any one of its names (`lock_any`) instead of all of them.
+    pub(crate) any: bool,
+    /// The number of permits if the call comes from a semaphore, and 0 otherwise.
     pub(crate) permits: u32,
-    /// Whether others may read beside it.
+    /// Whether the call wants a shared (read) lock instead of an exclusive lock.
     pub(crate) shared: bool,
 }
 
 impl Options {
-    /// With a timeout of its own, only a retry count of the call itself applies. A call that waits for longer
-    /// than the manager's delays last goes on with the last one.
+    /// Combines the call's own retry options with those of the lock manager.
+    ///
+    /// An acquire timeout on the call replaces the manager's retry count. If the call sets a timeout or
+    /// retries forever, it may outlast the manager's custom delays, so it repeats the last of those delays.
     fn retry(&self) -> RetryPolicy {
-        let count = self.retry.count.filter(|_| !self.sets_timeout || self.counts_retries);
-        let waits_longer = self.sets_timeout || self.counts_retries && count.is_none();
+        let count = self.retry.count.filter(|_| !self.sets_timeout || self.sets_retry_count);
+        let waits_longer = self.sets_timeout || self.sets_retry_count && count.is_none();
         RetryPolicy { count, repeats_last: waits_longer && !self.sets_delays, ..self.retry.clone() }
     }
 
-    /// What cannot be had together, or from these nodes.
+    /// Rejects options that are out of range, that conflict with each other, or that a backend does not
+    /// support.
     fn check(&self, nodes: &Nodes) -> Result<(), InvalidRequest> {
         if self.retry.max_attempts == Some(0) {
             return Err(InvalidRequest::ZeroMaxAttempts);
@@ -54,10 +61,11 @@ impl Options {
             return Err(InvalidRequest::TooManyPermits { permits: self.permits, max: MAX_PERMITS });
         }
         if self.shared {
-            if self.one_of {
+            if self.any {
                 return Err(InvalidRequest::NotShareable { option: "for one of several names" });
             }
-            // Where each lock of the manager has a fencing token, a shared one has none.
+            // If the whole lock manager is fenced, `fenced` is only inherited. That is not an error, and the
+            // shared lock gets no fencing token.
             if self.fenced && !nodes.always_fences() {
                 return Err(InvalidRequest::NotShareable { option: "fenced" });
             }
@@ -69,13 +77,15 @@ impl Options {
     }
 }
 
-/// What a call asks for, checked once.
+/// The validated parameters of one call that acquires a lock.
 #[derive(Clone, Debug)]
-pub(crate) struct Terms {
+pub(crate) struct AcquireParams {
     pub(crate) resources: Resources,
+    /// The lock's TTL, which extensions use too.
     pub(crate) ttl: Ttl,
-    /// The TTL of the keys, which is longer where the lock is held for a minimum.
-    pub(crate) asked: Ttl,
+    /// The TTL with which the keys are created. It is longer than `ttl` if `ttl` would not cover the minimum
+    /// hold time.
+    pub(crate) key_ttl: Ttl,
     pub(crate) hold: HoldLimits,
     pub(crate) fenced: bool,
     pub(crate) shared: bool,
@@ -83,7 +93,8 @@ pub(crate) struct Terms {
     pub(crate) retry: RetryPolicy,
 }
 
-impl Terms {
+impl AcquireParams {
+    /// Validates the names, the TTL and the options of a call, without sending any request.
     pub(crate) fn new(
         nodes: &Nodes,
         resources: &Resources,
@@ -92,12 +103,12 @@ impl Terms {
     ) -> Result<Self, InvalidRequest> {
         resources.validate()?;
         let ttl = options.hold.ttl(nodes.settings(), ttl)?;
-        let asked = options.hold.cover(nodes.settings(), ttl)?;
+        let key_ttl = options.hold.ttl_covering_min_hold(nodes.settings(), ttl)?;
         options.check(nodes)?;
         Ok(Self {
             resources: resources.clone(),
             ttl,
-            asked,
+            key_ttl,
             hold: options.hold,
             fenced: options.fenced && !options.shared,
             shared: options.shared,
@@ -106,9 +117,14 @@ impl Terms {
         })
     }
 
-    /// Returns the terms for trying one of the names without a retry delay, in a call that has already made
-    /// `made` attempts and has `acquire_timeout` left.
-    pub(crate) fn once(&self, name: &Resources, made: u32, acquire_timeout: Option<Duration>) -> Self {
+    /// Returns the parameters with which a `lock_any` call tries `name`, without waiting for a holder. The
+    /// call has already made `made` attempts, and has `acquire_timeout` left until its deadline.
+    pub(crate) fn for_one_name(
+        &self,
+        name: &Resources,
+        made: u32,
+        acquire_timeout: Option<Duration>,
+    ) -> Self {
         let max_attempts = self.retry.max_attempts.map(|max| max.saturating_sub(made));
         let retry = RetryPolicy { count: Some(0), max_attempts, acquire_timeout, ..self.retry.clone() };
         Self { resources: name.clone(), retry, ..self.clone() }
@@ -119,8 +135,8 @@ impl Terms {
         !self.retry.is_single()
     }
 
-    /// What a round writes.
+    /// Creates the claim for a new attempt: the keys to write, together with a fresh lock token.
     pub(crate) fn claim(&self, nodes: &Nodes) -> Arc<Claim> {
-        nodes.claim(self.resources.clone(), self.asked, self.note.clone(), self.shared)
+        nodes.claim(self.resources.clone(), self.key_ttl, self.note.clone(), self.shared)
     }
 }

@@ -1,4 +1,8 @@
-//! The interface between the lock manager and a client library: the backend trait, its replies and errors.
+//! The interface between the lock manager and a Redis client library.
+//!
+//! A backend implements `LockBackend` to send requests to one node, and the trait's documentation is the
+//! contract on which mutual exclusion depends. This file also defines the replies and `BackendError`. The
+//! request types are in the submodules.
 
 use std::{any::Any, error::Error as StdError, fmt, iter, num::NonZeroU64, sync::Arc, time::Duration};
 
@@ -10,7 +14,7 @@ use crate::{
         server::ServerInfo,
         watch::Watch,
     },
-    formatting::{all_of, panic_text, with_sources},
+    formatting::{full_error_text, panic_text, with_sources},
     token::Token,
 };
 
@@ -519,8 +523,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
 /// Generates all methods of a [`LockBackend`] except `name`, each of which forwards to another backend.
 ///
 /// The methods have the signatures that `async_trait` generates, but they return the other backend's future
-/// instead of boxing it a second time. `Arc<B>` and `Box<B>` use the macro. It is exported only because released
-/// programs may use it too.
+/// instead of boxing it a second time. `Arc<B>` and `Box<B>` use the macro. It is exported only because
+/// programs written for earlier releases may use it too.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! pass_on_requests {
@@ -601,7 +605,7 @@ macro_rules! pass_on_requests {
     )*};
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide what the backend can do")]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner backend's ability")]
 impl<B: LockBackend + ?Sized> LockBackend for Arc<B> {
     pass_on_requests! { |this| (**this) }
 
@@ -610,7 +614,7 @@ impl<B: LockBackend + ?Sized> LockBackend for Arc<B> {
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide what the backend can do")]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner backend's ability")]
 impl<B: LockBackend + ?Sized> LockBackend for Box<B> {
     pass_on_requests! { |this| (**this) }
 
@@ -640,8 +644,9 @@ pub enum AcquireReply {
 }
 
 impl AcquireReply {
-    /// The reply to a request that may not have asked for the holder.
-    pub(crate) fn naming(self, names_holder: bool) -> Self {
+    /// Returns the reply unchanged if `names_holder` is set. Otherwise turns `HeldBy` into `Refused`, because
+    /// a backend may identify the holder only if the request allows it.
+    pub(crate) fn with_holder_if(self, names_holder: bool) -> Self {
         if names_holder || self == Self::Granted { self } else { Self::Refused }
     }
 }
@@ -686,10 +691,12 @@ pub enum ReleaseReply {
 #[derive(Clone)]
 pub struct BackendError {
     kind: BackendErrorKind,
-    // Apart: each reply that a lock keeps has room for an error, and hardly one has any.
+    // Boxed to keep the error small. Every reply that a lock stores reserves space for an error, but few
+    // replies are errors.
     cause: Box<Cause>,
 }
 
+/// The fields of a `BackendError` other than its kind.
 #[derive(Clone)]
 struct Cause {
     message: String,
@@ -768,16 +775,20 @@ impl BackendError {
         self
     }
 
+    /// Returns whether the request is known not to have been executed, so that it cannot have changed any
+    /// keys.
     pub(crate) fn is_unsent(&self) -> bool {
         self.cause.is_unsent
     }
 
-    /// Adds why another request has failed.
-    pub(crate) fn because_of(mut self, failure: &Self) -> Self {
+    /// Sets this error's source from the earlier `failure` that explains it, such as a failed attempt to
+    /// connect. The source is `failure`'s own source if it has one, and otherwise `failure` itself.
+    pub(crate) fn caused_by(mut self, failure: &Self) -> Self {
         self.cause.source = failure.cause.source.clone().or_else(|| Some(Arc::new(failure.clone())));
         self
     }
 
+    /// Returns whether the request failed because its connection closed before the reply arrived.
     pub(crate) fn is_disconnected(&self) -> bool {
         self.cause.is_disconnected
     }
@@ -804,23 +815,27 @@ impl BackendError {
     /// ```
     #[must_use]
     pub fn redact(mut self, token: &Token) -> Self {
-        self.cut_out(token);
+        self.redact_in_place(token);
         self
     }
 
-    /// As [`BackendError::redact`], in place.
-    pub(crate) fn cut_out(&mut self, token: &Token) {
-        if let Some(cut) = token.cut_in(&self.cause.message) {
-            self.cause.message = cut;
+    /// Shortens every occurrence of `token` to its prefix, in both the message and the source. This is the
+    /// in-place form of [`BackendError::redact`].
+    pub(crate) fn redact_in_place(&mut self, token: &Token) {
+        if let Some(redacted) = token.redact_in(&self.cause.message) {
+            self.cause.message = redacted;
         }
         if let Some(source) = &self.cause.source {
-            // Hardly any text has it, and a node that is down fails each request.
-            let has_token = |text: &str| text.contains(token.prefix()) && token.cut_in(text).is_some();
-            let mut all = iter::successors(Some(&**source as &dyn StdError), |&error| error.source());
-            // `Debug` may show more than the text.
-            if all.any(|error| has_token(&error.to_string())) || has_token(&format!("{source:?}")) {
-                let text = all_of(&**source);
-                self.cause.source = Some(Arc::new(Redacted(token.cut_in(&text).unwrap_or(text))));
+            // Check for the prefix first, because that is cheaper than building the redacted text. This code
+            // runs for every request to a node that is down, and errors rarely contain the token.
+            let has_token = |text: &str| text.contains(token.prefix()) && token.redact_in(text).is_some();
+            let mut chain = iter::successors(Some(&**source as &dyn StdError), |&error| error.source());
+            // Check the `Debug` output too, because it can contain details that `Display` omits.
+            if chain.any(|error| has_token(&error.to_string())) || has_token(&format!("{source:?}")) {
+                // The source's text cannot be edited, so replace the source with a redacted copy of that
+                // text.
+                let text = full_error_text(&**source);
+                self.cause.source = Some(Arc::new(Redacted(token.redact_in(&text).unwrap_or(text))));
             }
         }
     }
@@ -830,11 +845,13 @@ impl BackendError {
     /// Its kind is [`BackendErrorKind::Indeterminate`], because the request may still have taken effect.
     #[must_use]
     pub fn timed_out(timeout: Duration) -> Self {
-        // In whole milliseconds: the rest until a deadline has too many digits to read.
+        // Print whole milliseconds. A timeout computed from a deadline would otherwise have too many digits
+        // to read.
         Self::new(BackendErrorKind::Indeterminate, format!("no answer within {} ms", timeout.as_millis()))
     }
 
-    /// The request panicked, and may have taken effect before.
+    /// Creates the error for a request that panicked. Its kind is `Indeterminate`, because the request may
+    /// have taken effect before the panic.
     pub(crate) fn panicked(panic: &(dyn Any + Send)) -> Self {
         Self::new(BackendErrorKind::Indeterminate, format!("the request panicked: {}", panic_text(panic)))
     }
@@ -870,7 +887,8 @@ impl StdError for BackendError {
     }
 }
 
-/// The rest of an error that had a token in it: its text, with those of its sources.
+/// The replacement for a source error that contained a lock token. It holds the text of that error and of its
+/// sources, with the token shortened to its prefix.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Redacted(String);
@@ -913,7 +931,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_keeps_its_message_kind_and_source_separate() {
+    fn error_keeps_its_message_kind_and_source_separate() {
         let cause = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         let error = BackendError::new(BackendErrorKind::Transient, "cannot write").with_source(cause);
         assert_eq!(error.message(), "cannot write");
@@ -922,20 +940,20 @@ mod tests {
     }
 
     #[test]
-    fn a_source_is_replaced_only_when_it_has_the_token_in_it() {
+    fn redact_replaces_the_source_only_if_it_contains_the_token() {
         let token: Token = "00112233445566778899aabbccddeeff".parse().unwrap();
         let error = |text: String| {
             BackendError::new(BackendErrorKind::Rejected, "no").with_source(std::io::Error::other(text))
         };
         let kept = error("no 00112233".to_owned()).redact(&token);
         assert!(kept.source().unwrap().is::<std::io::Error>());
-        let cut = error(format!("no {}", token.as_str())).redact(&token);
-        assert_eq!(cut.source().unwrap().to_string(), "no 00112233…");
-        assert!(!format!("{cut:?}").contains("0011223344"), "{cut:?}");
+        let redacted = error(format!("no {}", token.as_str())).redact(&token);
+        assert_eq!(redacted.source().unwrap().to_string(), "no 00112233…");
+        assert!(!format!("{redacted:?}").contains("0011223344"), "{redacted:?}");
     }
 
     #[test]
-    fn a_timeout_is_printed_in_whole_milliseconds() {
+    fn timeout_error_shows_whole_milliseconds() {
         let error = BackendError::timed_out(Duration::from_nanos(49_829_658));
         assert_eq!(error.to_string(), "indeterminate: no answer within 49 ms");
     }

@@ -50,7 +50,7 @@
 //! that removes the counters from which a server issues fencing tokens, so those counters remain until they
 //! expire after ten minutes.
 
-#![allow(clippy::missing_errors_doc, reason = "a check has one error, and its docs are those of `Outcome`")]
+#![allow(clippy::missing_errors_doc, reason = "all checks return the same error, which `Outcome` documents")]
 
 use std::{future::poll_fn, pin::Pin, task::Poll};
 
@@ -105,18 +105,22 @@ pub async fn check(backend: &dyn LockBackend, runtime: &dyn Runtime) -> Result<P
     Suite::new(backend, runtime).check().await
 }
 
-type Run = for<'k> fn(&'k Suite<'k>) -> Asked<'k, Outcome>;
+/// A function that runs one check of a suite.
+type CheckFn = for<'k> fn(&'k Suite<'k>) -> BoxFuture<'k, Outcome>;
 
-/// The public functions, one for each check of a module, with the clause that a backend breaks when it fails,
-/// and whether the module's ability is optional.
+/// Defines a public function for each check, and a table of those functions for [`Suite::check`] to run.
+///
+/// The checks are grouped by the module that implements them. `module if function:` starts a group. That
+/// function runs before each check of the group, and skips the check if the backend lacks an optional
+/// ability. `name: Clause,` declares a check, and the clause that a backend violates if the check fails.
 macro_rules! checks {
-    ($(#[doc = $of_table:literal])+ $TABLE:ident: $($module:ident if $able:path: $($(#[doc = $doc:literal])+ $name:ident: $clause:ident,)+)+) => {
+    ($(#[doc = $table_doc:literal])+ $TABLE:ident: $($module:ident if $supported:path: $($(#[doc = $doc:literal])+ $name:ident: $clause:ident,)+)+) => {
         $($(
             $(#[doc = $doc])+
             pub async fn $name(suite: &Suite<'_>) -> Outcome {
                 suite
-                    .try_out(Clause::$clause, stringify!($name), |case| Box::pin(async move {
-                        if let skipped @ Verdict::Skipped(_) = $able(&case).await? {
+                    .run_check(Clause::$clause, stringify!($name), |case| Box::pin(async move {
+                        if let skipped @ Verdict::Skipped(_) = $supported(&case).await? {
                             return Ok(skipped);
                         }
                         $module::$name(case).await
@@ -125,14 +129,17 @@ macro_rules! checks {
             }
         )+)+
 
-        $(#[doc = $of_table])+
-        const $TABLE: &[(&str, Run)] = &[$($((stringify!($name), |suite| Box::pin($name(suite)))),+),+];
+        $(#[doc = $table_doc])+
+        const $TABLE: &[(&str, CheckFn)] = &[$($((stringify!($name), |suite| Box::pin($name(suite)))),+),+];
     };
 }
 
 checks! {
-    /// Those that may run at the same time. No other is meaningful when the first one fails.
-    TOGETHER:
+    /// The checks that can share the server with other checks, and therefore run concurrently.
+    ///
+    /// The first check runs before all others, because their results mean nothing if the backend cannot even
+    /// acquire and release a key.
+    CONCURRENT_CHECKS:
     ownership if always:
         /// Checks that a client can acquire a free key, and that releasing the key makes it free again.
         a_free_key_is_granted_and_released: HeldByToken,
@@ -266,7 +273,7 @@ checks! {
         order_is_kept_in_a_busy_task: InOrder,
         /// Checks that every request in a long sequence receives the correct reply.
         many_requests_in_a_row_get_replies: InOrder,
-    watching if watching::able:
+    watching if watching::skip_if_unsupported:
         /// Checks that `watch` completes without waiting if the keys are already free.
         ///
         /// A backend that does not support `watch` must return a `Rejected` error. All checks of `watch` are
@@ -293,7 +300,7 @@ checks! {
         a_watch_of_several_waits_for_all: WatchMissesNothing,
         /// Checks that `watch` still detects the release of a key that was extended during the watch.
         a_watch_goes_on_after_an_extension: WatchMissesNothing,
-    fencing if fencing::able:
+    fencing if fencing::skip_if_unsupported:
         /// Checks that `acquire_fenced` locks a key in the same way as `acquire`.
         ///
         /// Other clients must not be able to acquire or release the key, and the holder must be able to
@@ -355,7 +362,7 @@ checks! {
         ///
         /// A request that needs a higher value must fail with a `Rejected` error and change nothing.
         counters_are_exact_up_to_the_highest: CountersOnlyGrow,
-    shortening if shortening::able:
+    shortening if shortening::skip_if_unsupported:
         /// Checks that `shorten` makes the client's keys expire after the requested TTL, and never extends
         /// them.
         shortened_keys_expire_on_time: ShorteningIsNeverEarly,
@@ -363,7 +370,7 @@ checks! {
         shortening_needs_the_token: ShorteningIsNeverEarly,
         /// Checks that shortening one reader's hold on a key does not affect the other readers.
         shortening_affects_only_one_reader: ShorteningIsNeverEarly,
-    notes if notes::able:
+    notes if notes::skip_if_unsupported:
         /// Checks that `inspect` returns the current holder's latest note, and never an earlier holder's
         /// note.
         ///
@@ -391,7 +398,7 @@ checks! {
         /// If the client extends the key and then writes the note again, the note must outlast the key's
         /// original TTL too.
         a_note_lives_as_long_as_its_key: NoteChangesNoLock,
-    sharing if sharing::able:
+    sharing if sharing::skip_if_unsupported:
         /// Checks that a key works as a read-write lock.
         ///
         /// Several readers must be able to hold the key at the same time. Writers must be refused until the
@@ -428,8 +435,8 @@ checks! {
 }
 
 checks! {
-    /// Those that stop the node, restart it, or count what it does.
-    ALONE:
+    /// The checks that run one at a time, because they pause or restart the server, or count its commands.
+    SEQUENTIAL_CHECKS:
     faults if always:
         /// Checks that the backend sends one command per request, whether the request has one key or several.
         ///
@@ -482,29 +489,33 @@ checks! {
         a_restart_begins_a_new_uptime: UptimeNeverTooLong,
 }
 
+/// Never skips a check. The `checks!` tables use this function for the modules that have no precondition.
 async fn always(_: &Case<'_>) -> Outcome {
     Ok(Verdict::Passed)
 }
 
-/// Polls all of them in order before it looks at a reply, and then each when it can continue.
-async fn together<T: Send>(requests: Vec<Asked<'_, T>>) -> Vec<T> {
-    let mut begun: Vec<_> = requests.into_iter().map(maybe_done).map(Box::pin).collect();
+/// Runs the requests concurrently, and returns their results in the same order.
+///
+/// The contract orders requests by their first poll, so this function polls every request once, in order,
+/// before it waits for any reply.
+async fn run_concurrently<T: Send>(requests: Vec<BoxFuture<'_, T>>) -> Vec<T> {
+    let mut started: Vec<_> = requests.into_iter().map(maybe_done).map(Box::pin).collect();
     poll_fn(|cx| {
-        for request in &mut begun {
+        for request in &mut started {
             let _ = request.as_mut().poll(cx);
         }
         Poll::Ready(())
     })
     .await;
-    let answer = async |mut request: Pin<Box<MaybeDone<Asked<'_, T>>>>| {
+    let finish = async |mut request: Pin<Box<MaybeDone<BoxFuture<'_, T>>>>| {
         request.as_mut().await;
         request.as_mut().take_output()
     };
-    join_all(begun.into_iter().map(answer)).await.into_iter().flatten().collect()
+    join_all(started.into_iter().map(finish)).await.into_iter().flatten().collect()
 }
 
-/// Polls it once and drops it.
-async fn begin_and_drop<T>(mut request: Asked<'_, T>) {
+/// Starts a request by polling it once, and then cancels the request by dropping it.
+async fn poll_once_and_drop<T>(mut request: BoxFuture<'_, T>) {
     poll_fn(|cx| {
         let _ = request.as_mut().poll(cx);
         Poll::Ready(())
@@ -512,22 +523,26 @@ async fn begin_and_drop<T>(mut request: Asked<'_, T>) {
     .await;
 }
 
-type Asked<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::{memory::MemoryBackend, runtime::TokioRuntime};
 
+    /// The test runs the suite three times against the same backend, and no run may skip a check.
     #[tokio::test(start_paused = true)]
-    async fn the_backend_in_memory_passes_each_time_and_no_key_is_left() {
+    async fn memory_backend_passes_every_check_and_leaves_no_keys() {
         let runtime = TokioRuntime::current();
         let backend = MemoryBackend::new(runtime.clone());
         for run in 0..3 {
             let suite = Suite::new(&backend, &runtime).node(&backend).second(&backend).run(run);
             let passed = suite.check().await.unwrap();
-            assert_eq!((passed.skipped(), passed.passed().len()), (&[][..], TOGETHER.len() + ALONE.len()));
-            assert_eq!(backend.keys(), 0);
+            assert_eq!(
+                (passed.skipped(), passed.passed().len()),
+                (&[][..], CONCURRENT_CHECKS.len() + SEQUENTIAL_CHECKS.len())
+            );
+            assert_eq!(backend.key_count(), 0);
         }
     }
 }

@@ -1,10 +1,14 @@
-//! The errors, by what to do about each.
+//! Defines [`Error`], whose variants correspond to the different ways in which a caller should react.
+//!
+//! Inside the crate, a round (one request sent to all nodes) that gets no quorum produces a [`FailedRound`].
+//! When the call gives up, it converts that value into an `Error`, whose [`RoundReport`] lists each node's
+//! reply. The small `Display` types at the end of the file format the variable parts of the messages.
 
 use std::{fmt, time::Instant};
 
 use crate::{
     backend::inspect::Holder, error::reply::NodeReply, formatting::Excerpt, resources::Resources,
-    rules::quorum::LossReason, validation_error::InvalidRequest,
+    rules::quorum::FailureReason, validation_error::InvalidRequest,
 };
 
 pub(crate) mod reply;
@@ -40,7 +44,7 @@ pub enum Error {
     ///
     /// This is normal. Skip the work, try again later, or wait longer. If the servers identify the holder,
     /// the message includes the [first eight digits](crate::Token::prefix) of the holder's lock token.
-    #[error("{} held by {} ({_0})", Are(_0), By(_0))]
+    #[error("{} held by {} ({_0})", Subject(_0), HolderText(_0))]
     Contended(Box<RoundReport>),
     /// Too few servers were available to form a quorum, because they were down, slow or recently restarted.
     ///
@@ -64,7 +68,7 @@ pub enum Error {
     Rejected(Box<RoundReport>),
     /// You no longer hold the lock, so stop the work that it protects. [`Error::loss_cause`] says why the
     /// lock was lost.
-    #[error("the lock on {} is lost{}", .0.resources, Why(.0))]
+    #[error("the lock on {} is lost{}", .0.resources, LossDetails(.0))]
     Lost(Box<RoundReport>),
     /// The call's arguments are invalid, for example because the TTL is zero. Nothing was sent to the
     /// servers.
@@ -72,11 +76,15 @@ pub enum Error {
     InvalidRequest(#[from] InvalidRequest),
 }
 
+/// The text that the message of [`Error::NoQuorum`] includes if the cause was a split vote.
 const SPLIT_VOTE: &str = ": competing clients split the vote, and none of them was seen to hold the lock";
 
 impl Error {
-    /// The error of a call that was refused, with what is known of the keys.
-    pub(crate) fn refused(self, refusal: Refusal) -> Self {
+    /// Adds the details in `refusal` to an [`Error::Contended`], and returns any other error unchanged.
+    ///
+    /// If the call saw only split votes, the result is an [`Error::NoQuorum`], because no client is known to
+    /// hold the lock.
+    pub(crate) fn with_refusal(self, refusal: Refusal) -> Self {
         match self {
             Self::Contended(mut report) => {
                 report.refusal = Refusal { holder: None, ..refusal };
@@ -87,15 +95,20 @@ impl Error {
         }
     }
 
-    /// The error of a call for one of these `names`, after so many `attempts` before, in place of that for
-    /// one of them alone.
-    pub(crate) fn of_one_among(self, names: &Resources, attempts: u32) -> Self {
+    /// Converts the error for one candidate of `lock_any` into the error for the whole call.
+    ///
+    /// The new error lists all candidate `names`, and its count includes the earlier `attempts` on other
+    /// candidates.
+    pub(crate) fn for_all_candidates(self, names: &Resources, attempts: u32) -> Self {
         let widen = |report: Box<RoundReport>| {
-            let key = report.refusal.endless.and_then(|position| report.resources.as_slice().get(position));
-            let endless = key.and_then(|key| names.iter().position(|name| name == key));
+            let key = report
+                .refusal
+                .non_expiring_key
+                .and_then(|position| report.resources.as_slice().get(position));
+            let non_expiring_key = key.and_then(|key| names.iter().position(|name| name == key));
             Box::new(RoundReport {
                 refusal: Refusal {
-                    endless,
+                    non_expiring_key,
                     is_split_vote: report.refusal.is_split_vote,
                     ..Refusal::default()
                 },
@@ -217,18 +230,22 @@ pub struct RoundReport {
     loss_cause: Option<LossCause>,
 }
 
-/// What is known of the keys of a call that was refused, beside the replies.
+/// What a call found out about why the nodes refused it the lock, in addition to their replies. These details
+/// make the error message more specific.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refusal {
-    /// The first holder with a note, if notes were asked for.
+    /// The first holder with a note that a node reported. Notes are read only if the failed request has a
+    /// note.
     pub(crate) holder: Option<Holder>,
-    /// The position of a key that is held, if the nodes were asked.
-    pub(crate) held: Option<usize>,
-    /// The position of a key that never expires, and so keeps the lock from everybody.
-    pub(crate) endless: Option<usize>,
-    /// Whether another call of the same lock manager has the lock.
-    pub(crate) is_own: bool,
-    /// Whether the call met only split votes and never a holder, so the lock may well be free.
+    /// The index in the call's resources of a key that is held, if the call has read the keys from the nodes.
+    pub(crate) held_key: Option<usize>,
+    /// The index in the call's resources of a key that has no expiry. No client can acquire the lock while
+    /// that key exists.
+    pub(crate) non_expiring_key: Option<usize>,
+    /// Whether the holder is another call of the same lock manager.
+    pub(crate) is_held_locally: bool,
+    /// Whether the call's attempts ended in split votes and it never saw a holder, so that the lock may be
+    /// free.
     pub(crate) is_split_vote: bool,
 }
 
@@ -272,39 +289,44 @@ impl fmt::Display for RoundReport {
     }
 }
 
-/// A round that a quorum did not support.
+/// The result of a round (one request sent to all nodes) that did not get a quorum.
 #[derive(Clone, Debug)]
-pub(crate) struct LostRound {
-    pub(crate) reason: LossReason,
-    /// So many nodes do not hold the keys that no quorum holds them.
+pub(crate) struct FailedRound {
+    pub(crate) reason: FailureReason,
+    /// Whether so many nodes replied that they do not have this client's keys that the other nodes cannot
+    /// form a quorum. For a held lock, this means that the lock is lost.
     pub(crate) no_quorum_holds: bool,
-    /// It ended because no reply could change it, not because it gave up.
+    /// Whether the replies that are still missing could not have changed the result. This is `false` if the
+    /// round stopped waiting for replies that might have mattered.
     pub(crate) is_certain: bool,
-    /// Nobody polled it until its time was up.
-    pub(crate) was_left: bool,
-    /// When the last grant or refusal arrived, in a round that has a deadline.
+    /// Whether the caller stopped polling the round's future until the round's time had run out.
+    pub(crate) was_abandoned: bool,
+    /// The time at which the last grant or refusal arrived. It is recorded only for rounds that have a
+    /// deadline.
     pub(crate) last_vote: Option<Instant>,
+    /// The number of attempts to report in the error, which is zero if no request was sent.
     pub(crate) attempts: u32,
     pub(crate) replies: Vec<NodeReply>,
 }
 
-impl LostRound {
-    /// No node was asked: the validity had ended.
-    pub(crate) fn lapsed() -> Self {
+impl FailedRound {
+    /// Returns the result for a lock that had already expired, so that no request was sent.
+    pub(crate) fn expired() -> Self {
         Self {
-            reason: LossReason::Refused,
+            reason: FailureReason::Refused,
             no_quorum_holds: true,
             is_certain: true,
-            was_left: false,
+            was_abandoned: false,
             last_vote: None,
             attempts: 0,
             replies: Vec::new(),
         }
     }
 
-    /// No node was asked: other calls of the process have the lock in turn.
-    pub(crate) fn behind_others() -> Self {
-        Self { no_quorum_holds: false, ..Self::lapsed() }
+    /// Returns the result for a call that sent no request of its own, because the lock was known to be held,
+    /// for example by a call ahead of it in the wait queue.
+    pub(crate) fn known_to_be_held() -> Self {
+        Self { no_quorum_holds: false, ..Self::expired() }
     }
 
     pub(crate) fn report(self, resources: &Resources) -> Box<RoundReport> {
@@ -320,37 +342,38 @@ impl LostRound {
         })
     }
 
-    /// Returns the error for a lock that was lost for this reason.
+    /// Returns an [`Error::Lost`] with the given cause and this round's replies.
     pub(crate) fn into_loss(self, resources: &Resources, cause: LossCause) -> Error {
         let mut report = self.report(resources);
         report.loss_cause = Some(cause);
         Error::Lost(report)
     }
 
-    /// The error of a call that locks.
+    /// Returns the error for a call that failed to acquire a lock.
     pub(crate) fn into_acquire_error(self, resources: &Resources) -> Error {
         match self.reason {
-            LossReason::Refused => Error::Contended(self.report(resources)),
-            LossReason::NoQuorum => Error::NoQuorum(self.report(resources)),
-            LossReason::Rejected => Error::Rejected(self.report(resources)),
+            FailureReason::Refused => Error::Contended(self.report(resources)),
+            FailureReason::NoQuorum => Error::NoQuorum(self.report(resources)),
+            FailureReason::Rejected => Error::Rejected(self.report(resources)),
         }
     }
 
-    /// The error of a call on a lock that is, or was, held.
+    /// Returns the error for a call that failed to extend or release a lock that it had acquired.
     pub(crate) fn into_holder_error(self, resources: &Resources) -> Error {
         match self.reason {
             _ if self.no_quorum_holds => self.into_loss(resources, LossCause::KeysGone),
-            LossReason::Rejected => Error::Rejected(self.report(resources)),
-            // A quorum replied, but without a decision: it depends on the silent nodes.
-            LossReason::Refused | LossReason::NoQuorum => Error::NoQuorum(self.report(resources)),
+            FailureReason::Rejected => Error::Rejected(self.report(resources)),
+            // Some nodes may have refused, but too few to prove that the lock is lost. The unresponsive nodes
+            // may still have the keys.
+            FailureReason::Refused | FailureReason::NoQuorum => Error::NoQuorum(self.report(resources)),
         }
     }
 }
 
-/// Prints the cause of a loss, followed by the replies to the last extension if there are any.
-struct Why<'a>(&'a RoundReport);
+/// Prints the cause of a lock's loss, followed by the replies to the last extension if there are any.
+struct LossDetails<'a>(&'a RoundReport);
 
-impl fmt::Display for Why<'_> {
+impl fmt::Display for LossDetails<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(cause) = self.0.loss_cause {
             write!(f, ": {cause}")?;
@@ -359,22 +382,24 @@ impl fmt::Display for Why<'_> {
     }
 }
 
-/// `"a" (4 attempts; node 0: refused)`, as an error that leaves `main` is printed with it.
+/// Prints a readable summary such as `"a" (4 attempts; node 0: refused)`, because Rust uses `Debug` to print
+/// an error that `main` returns.
 impl fmt::Debug for RoundReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.loss_cause.is_some() {
-            return write!(f, "{}{}", self.resources, Why(self));
+            return write!(f, "{}{}", self.resources, LossDetails(self));
         }
-        write!(f, "{}{} ({self})", self.resources, Told(self))
+        write!(f, "{}{} ({self})", self.resources, KeyDetails(self))
     }
 }
 
-struct Are<'a>(&'a RoundReport);
+/// Prints the subject and verb of the message of [`Error::Contended`], such as `"a" is` or `"a", "b" are`.
+struct Subject<'a>(&'a RoundReport);
 
-impl fmt::Display for Are<'_> {
+impl fmt::Display for Subject<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RoundReport { resources, refusal, .. } = self.0;
-        match (resources.as_slice(), refusal.held) {
+        match (resources.as_slice(), refusal.held_key) {
             ([_], _) => write!(f, "{resources} is"),
             (names, Some(held)) if held < names.len() => {
                 write!(f, "{:?} of {resources} is", Excerpt(&names[held]))
@@ -384,31 +409,33 @@ impl fmt::Display for Are<'_> {
     }
 }
 
-/// Who holds a resource, as far as the nodes that refused say.
-struct By<'a>(&'a RoundReport);
+/// Prints who holds the lock according to the nodes that refused it, such as `readers` or `another client`.
+struct HolderText<'a>(&'a RoundReport);
 
-impl fmt::Display for By<'_> {
+impl fmt::Display for HolderText<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let other = if self.0.refusal.is_own { "another call of this `Redlock`" } else { "another client" };
+        let other =
+            if self.0.refusal.is_held_locally { "another call of this `Redlock`" } else { "another client" };
         match self.0.replies.iter().find_map(|reply| reply.holder) {
-            Some(named) if named.is_shared() => f.write_str("readers")?,
-            Some(named) if self.0.holder.is_none() => write!(f, "{other}, {named}")?,
+            Some(prefix) if prefix.is_shared() => f.write_str("readers")?,
+            Some(prefix) if self.0.holder.is_none() => write!(f, "{other}, {prefix}")?,
             _ => f.write_str(other)?,
         }
-        Told(self.0).fmt(f)
+        KeyDetails(self.0).fmt(f)
     }
 }
 
-/// What the nodes were asked about the keys beside that.
-struct Told<'a>(&'a RoundReport);
+/// Prints what the call learned by reading the keys: the holder and its note, and a warning if a key has no
+/// expiry.
+struct KeyDetails<'a>(&'a RoundReport);
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for KeyDetails<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RoundReport { resources, holder, refusal: Refusal { endless, .. }, .. } = self.0;
+        let RoundReport { resources, holder, refusal: Refusal { non_expiring_key, .. }, .. } = self.0;
         if let Some(holder) = holder {
             write!(f, ", {holder}")?;
         }
-        match endless.and_then(|position| resources.as_slice().get(position)) {
+        match non_expiring_key.and_then(|position| resources.as_slice().get(position)) {
             Some(key) => write!(
                 f,
                 "; key {:?} has no expiry, so it is probably not a lock; use a different name or a \
@@ -426,24 +453,33 @@ mod tests {
     use crate::backend::inspect::KeyState;
 
     #[test]
-    fn errors_read_as_sentences() {
-        let report = |names: &[&str]| LostRound { attempts: 4, ..LostRound::lapsed() }.report(&names.into());
+    fn contended_message_names_the_held_resources_and_the_holder() {
+        let report =
+            |names: &[&str]| FailedRound { attempts: 4, ..FailedRound::expired() }.report(&names.into());
         let error = Error::Contended(report(&["a"]));
         assert_eq!(error.to_string(), "\"a\" is held by another client (4 attempts)");
         let error = Error::Contended(report(&["a", "b"]));
         assert_eq!(error.to_string(), "\"a\", \"b\" are held by another client (4 attempts)");
-        let one = error.refused(Refusal { held: Some(1), is_own: true, ..Refusal::default() });
+        let one =
+            error.with_refusal(Refusal { held_key: Some(1), is_held_locally: true, ..Refusal::default() });
         let expected = "\"b\" of \"a\", \"b\" is held by another call of this `Redlock` (4 attempts)";
         assert_eq!(one.to_string(), expected);
     }
 
     #[test]
-    fn a_holder_is_named_by_its_note() {
-        let error = |holder, endless| {
-            let lost = LostRound { attempts: 1, ..LostRound::lapsed() };
-            lost.into_acquire_error(&"a".into()).refused(Refusal { holder, endless, ..Refusal::default() })
+    fn contended_message_shows_holder_note_or_missing_expiry() {
+        let error = |holder, non_expiring_key| {
+            let failed = FailedRound { attempts: 1, ..FailedRound::expired() };
+            failed.into_acquire_error(&"a".into()).with_refusal(Refusal {
+                holder,
+                non_expiring_key,
+                ..Refusal::default()
+            })
         };
-        let holder = Holder::of(vec![KeyState::Free, KeyState::held(b"0123456789", None).with_note(b"x\ny")]);
+        let holder = Holder::first_with_note(vec![
+            KeyState::Free,
+            KeyState::held(b"0123456789", None).with_note(b"x\ny"),
+        ]);
         let noted = error(holder, None);
         assert_eq!(noted.report().unwrap().holder_note(), Some("x\\ny"));
         for (error, holder) in [

@@ -1,4 +1,9 @@
-//! Extending all locks that are kept alive, in the background: which one is next, and how many at a time.
+//! Runs the background task that extends the locks that are being kept alive.
+//!
+//! A lock manager has one [`Extender`] per async runtime, and its single task serves all registered locks
+//! with one timer. The task starts with the first lock and exits when no lock is left. It limits the number
+//! of extensions in flight, and lowers that limit when replies become slow. If more extensions are due than
+//! the limit allows, the locks that are closest to expiring go first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,93 +23,108 @@ use futures_util::{
 
 use crate::{rules::renewal::Renewal, runtime::BoxFuture, settings::Settings};
 
-/// A lock that can be kept alive.
+/// A lock that the background task can extend.
 pub(crate) trait Extendable: fmt::Debug + Send + Sync {
-    /// Extends the lock once. Returns the next extension; `None` for a lock that is not kept alive any more.
-    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<Next>>;
+    /// Makes one attempt to extend the lock, and returns when the next attempt is due. Returns `None` if the
+    /// lock needs no further extensions, because it is lost or its maximum hold has passed.
+    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<NextExtension>>;
 }
 
-/// The next extension of a lock.
+/// The timing of a lock's next extension, and how quickly its last extension completed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Next {
+pub(crate) struct NextExtension {
+    /// The time at which the extension should start.
     pub(crate) due: Instant,
-    /// The end of the lock's validity.
+    /// The time at which the lock expires unless it is extended.
     pub(crate) deadline: Instant,
     pub(crate) load: Load,
 }
 
-/// How busy the nodes, or this process, were at the last extension.
+/// How busy the nodes or this process appeared to be during an extension. The task uses this to adjust the
+/// number of extensions that may be in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Load {
+    /// The extension took at most a quarter of the node timeout. The limit rises by one.
     Light,
-    /// It took more than a quarter of the time that the nodes have.
+    /// The extension took more than a quarter of the node timeout. The limit falls by one.
     Heavy,
-    /// They did not reply in time.
-    TooMuch,
+    /// The extension failed because too few nodes replied in time. The limit falls by about an eighth.
+    Overloaded,
 }
 
-/// The locks of one manager that are kept alive on one runtime. One task with one timer extends them, while
-/// there are any.
+/// Extends the locks that one lock manager keeps alive on one async runtime. Its background task runs only
+/// while at least one lock is registered.
 #[derive(Debug)]
 pub(crate) struct Extender {
     settings: Arc<Settings>,
     state: Mutex<Schedule>,
 }
 
+/// The registered locks and the order of their extensions, shared by the guards and the background task.
 #[derive(Debug, Default)]
 struct Schedule {
-    locks: BTreeMap<u64, Kept>,
+    /// All registered locks, by ID. Each lock is also in `upcoming` or `overdue`, unless its extension is in
+    /// flight.
+    locks: BTreeMap<u64, ScheduledLock>,
     last_id: u64,
-    /// By the moment when their extension is due.
-    later: BTreeSet<(Instant, u64)>,
-    /// Those whose extension is due, by deadline. When extensions fall behind, the nearest deadlines go first:
-    /// so an overloaded process loses only the locks that it cannot extend, and not all of them.
-    waiting: BTreeSet<(Instant, u64)>,
-    /// How many extensions may be under way: fewer before replies come too late.
-    at_once: usize,
-    /// Whether there is a task.
-    runs: bool,
-    /// Until when the task sleeps, unless an extension ends before; and how to wake it.
-    wakes: Option<Instant>,
+    /// The IDs of the locks whose extension is not due yet, ordered by the time at which it becomes due.
+    upcoming: BTreeSet<(Instant, u64)>,
+    /// The IDs of the locks whose extension is due but has not started, ordered by the time at which the lock
+    /// expires. With this order, an overloaded process loses only the locks that it has no capacity to
+    /// extend, instead of all its locks.
+    overdue: BTreeSet<(Instant, u64)>,
+    /// The number of extensions that may be in flight. The task lowers this limit when replies become slow,
+    /// so that it backs off before requests start to time out.
+    concurrency_limit: usize,
+    /// Whether the background task has been spawned and has not yet exited or been dropped.
+    has_task: bool,
+    /// The time for which the task has set its timer, or `None` if no extension is upcoming.
+    wake_at: Option<Instant>,
+    /// The task's waker. It is used when a new lock is due before `wake_at`, and when the last lock is
+    /// removed.
     waker: Option<Waker>,
 }
 
+/// A registered lock and the state of its extensions.
 #[derive(Clone, Debug)]
-struct Kept {
+struct ScheduledLock {
     lock: Arc<dyn Extendable>,
     renewal: Renewal,
-    next: Next,
-    /// Ends the extension that is under way, if one is.
-    stop: Option<AbortHandle>,
+    next: NextExtension,
+    /// The handle that cancels the lock's extension, while an extension is in flight.
+    abort_handle: Option<AbortHandle>,
 }
 
 impl Extender {
     pub(crate) fn new(settings: Arc<Settings>) -> Self {
-        let state = Schedule { at_once: LEAST_AT_ONCE, ..Schedule::default() };
+        let state = Schedule { concurrency_limit: MIN_CONCURRENCY, ..Schedule::default() };
         Self { settings, state: Mutex::new(state) }
     }
 
-    /// Keeps a lock alive until the entry is dropped.
-    pub(crate) fn keep(
+    /// Starts extending `lock`, and continues until the returned entry is dropped. Spawns the background task
+    /// if it is not running.
+    pub(crate) fn register(
         self: &Arc<Self>,
         lock: Arc<dyn Extendable>,
         renewal: Renewal,
-        next: Next,
+        next: NextExtension,
     ) -> ExtenderEntry {
-        let (id, starts, waker) = {
+        let (id, must_spawn, waker) = {
             let mut state = self.state();
             state.last_id += 1;
             let id = state.last_id;
-            state.later.insert((next.due, id));
-            state.locks.insert(id, Kept { lock, renewal, next, stop: None });
-            let starts = !std::mem::replace(&mut state.runs, true);
-            let is_first = state.wakes.is_none_or(|wakes| next.due < wakes);
-            (id, starts, if is_first { state.waker.take() } else { None })
+            state.upcoming.insert((next.due, id));
+            state.locks.insert(id, ScheduledLock { lock, renewal, next, abort_handle: None });
+            let must_spawn = !std::mem::replace(&mut state.has_task, true);
+            let is_due_first = state.wake_at.is_none_or(|wake_at| next.due < wake_at);
+            (id, must_spawn, if is_due_first { state.waker.take() } else { None })
         };
         let entry = ExtenderEntry { extender: self.clone(), id };
-        if starts {
-            self.settings.runtime.spawn(Box::pin(drive(Driver { extender: self.clone(), has_left: false })));
-            self.yield_thread();
+        if must_spawn {
+            self.settings
+                .runtime
+                .spawn(Box::pin(drive(Driver { extender: self.clone(), has_exited: false })));
+            self.vacate_lifo_slot();
         }
         self.wake(waker);
         entry
@@ -113,13 +133,16 @@ impl Extender {
     fn wake(&self, waker: Option<Waker>) {
         if let Some(waker) = waker {
             waker.wake();
-            self.yield_thread();
+            self.vacate_lifo_slot();
         }
     }
 
-    /// A runtime may hold a new task, or one that was woken, for the thread of the caller. The caller may
-    /// block that thread, and all locks would wait. Another task takes that place.
-    fn yield_thread(&self) {
+    /// Spawns an empty task, so that the background task can run on another thread.
+    ///
+    /// A runtime may reserve the most recently spawned or woken task for the current thread, as tokio does
+    /// with its LIFO slot. If the caller then blocked this thread, no lock would be extended. The empty task
+    /// takes the reserved slot instead.
+    fn vacate_lifo_slot(&self) {
         self.settings.runtime.spawn(Box::pin(ready(())));
     }
 
@@ -128,7 +151,8 @@ impl Extender {
     }
 }
 
-/// A lock that is kept alive, until this is dropped.
+/// A lock's registration with an [`Extender`]. Dropping the entry stops the lock's extensions, and cancels
+/// any extension that is in flight.
 #[derive(Debug)]
 pub(crate) struct ExtenderEntry {
     extender: Arc<Extender>,
@@ -137,148 +161,177 @@ pub(crate) struct ExtenderEntry {
 
 impl Drop for ExtenderEntry {
     fn drop(&mut self) {
-        let (kept, waker) = {
+        let (scheduled, waker) = {
             let mut state = self.extender.state();
-            let Some(kept) = state.locks.remove(&self.id) else { return };
-            state.later.remove(&(kept.next.due, self.id));
-            state.waiting.remove(&(kept.next.deadline, self.id));
+            let Some(scheduled) = state.locks.remove(&self.id) else { return };
+            state.upcoming.remove(&(scheduled.next.due, self.id));
+            state.overdue.remove(&(scheduled.next.deadline, self.id));
+            // After the last lock has been removed, wake the task so that it exits.
             let waker = if state.locks.is_empty() { state.waker.take() } else { None };
-            (kept, waker)
+            (scheduled, waker)
         };
-        if let Some(stop) = &kept.stop {
-            stop.abort();
+        if let Some(abort_handle) = &scheduled.abort_handle {
+            abort_handle.abort();
         }
         self.extender.wake(waker);
     }
 }
 
-/// The task. When its runtime drops it, the next lock starts another one, which takes its locks over.
+/// The background task's handle to its [`Extender`].
+///
+/// If the runtime drops the task, for example when it shuts down, dropping the driver marks the task as gone.
+/// The next lock that is registered then spawns a new task, which also extends the existing locks.
 struct Driver {
     extender: Arc<Extender>,
-    has_left: bool,
+    /// Whether the task has exited normally. If so, `Drop` must not touch the schedule, which may already
+    /// belong to a new task.
+    has_exited: bool,
 }
 
+/// The next action of the background task.
 enum Step {
-    Extend(u64, Kept, AbortRegistration),
-    /// Waits until this moment, or until an extension ends.
+    /// Start an extension of the lock with this ID.
+    Extend(u64, ScheduledLock, AbortRegistration),
+    /// Sleep until the given time, if there is one, or until an extension in flight completes.
     Wait(Option<Instant>),
-    Leave,
+    /// End the task, because no lock is registered.
+    Exit,
 }
 
 impl Driver {
-    fn step(&mut self, under_way: usize, cx: &Context<'_>) -> Step {
+    /// Decides what the task does next, given the number of extensions that are in flight.
+    fn step(&mut self, in_flight: usize, cx: &Context<'_>) -> Step {
         let now = self.extender.settings.now();
         let mut state = self.extender.state();
         if state.locks.is_empty() {
-            // Under the lock, so that the next lock starts another task.
-            (state.runs, self.has_left) = (false, true);
-            return Step::Leave;
+            // Clear the flag while still holding the mutex, so that a lock that is registered from now on
+            // spawns a new task.
+            (state.has_task, self.has_exited) = (false, true);
+            return Step::Exit;
         }
-        while let Some((due, id)) = state.later.first().copied()
+        while let Some((due, id)) = state.upcoming.first().copied()
             && due <= now
         {
-            state.later.pop_first();
-            if let Some(deadline) = state.locks.get(&id).map(|kept| kept.next.deadline) {
-                state.waiting.insert((deadline, id));
+            state.upcoming.pop_first();
+            if let Some(deadline) = state.locks.get(&id).map(|scheduled| scheduled.next.deadline) {
+                state.overdue.insert((deadline, id));
             }
         }
-        if under_way < state.at_once
-            && let Some((_, id)) = state.waiting.pop_first()
-            && let Some(kept) = state.locks.get_mut(&id)
+        if in_flight < state.concurrency_limit
+            && let Some((_, id)) = state.overdue.pop_first()
+            && let Some(scheduled) = state.locks.get_mut(&id)
         {
-            // Under the lock, so that a lock that is taken out from now on is not extended.
-            let (stop, stopped) = AbortHandle::new_pair();
-            kept.stop = Some(stop);
-            return Step::Extend(id, kept.clone(), stopped);
+            // Store the abort handle while still holding the mutex, so that a guard that is dropped from now
+            // on can cancel this extension.
+            let (abort_handle, abort_registration) = AbortHandle::new_pair();
+            scheduled.abort_handle = Some(abort_handle);
+            return Step::Extend(id, scheduled.clone(), abort_registration);
         }
-        state.wakes = state.later.first().map(|(due, _)| *due);
-        let (wakes, old) = (state.wakes, state.waker.replace(cx.waker().clone()));
-        // Outside of the lock, because wakers are foreign code, and may own a task.
+        state.wake_at = state.upcoming.first().map(|(due, _)| *due);
+        let (wake_at, old_waker) = (state.wake_at, state.waker.replace(cx.waker().clone()));
+        // Unlock the mutex before dropping the old waker. A waker may own a task, so dropping it can run
+        // arbitrary code.
         drop(state);
-        drop(old);
-        Step::Wait(wakes)
+        drop(old_waker);
+        Step::Wait(wake_at)
     }
 
-    /// Begins an extension. One that panics ends its own lock's keep-alive, and no other's.
-    fn extend(id: u64, kept: Kept, stopped: AbortRegistration) -> BoxFuture<(u64, Option<Next>)> {
-        let extension = AssertUnwindSafe(kept.lock.extend_once(kept.renewal)).catch_unwind();
-        let extension = Abortable::new(extension, stopped);
+    /// Returns a future that extends one lock, and yields the lock's ID with its next extension.
+    ///
+    /// A panic in the extension is caught. It stops the extensions of this lock only, and the task continues
+    /// with the other locks.
+    fn extend(
+        id: u64,
+        scheduled: ScheduledLock,
+        abort_registration: AbortRegistration,
+    ) -> BoxFuture<(u64, Option<NextExtension>)> {
+        let extension = AssertUnwindSafe(scheduled.lock.extend_once(scheduled.renewal)).catch_unwind();
+        let extension = Abortable::new(extension, abort_registration);
         Box::pin(extension.map(move |next| (id, next.ok().and_then(Result::ok).flatten())))
     }
 
-    fn finish(&self, id: u64, next: Option<Next>) {
-        let over = {
+    /// Handles a completed extension: adjusts the concurrency limit, and schedules the lock's next extension.
+    /// Removes the lock if `next` is `None`.
+    fn finish(&self, id: u64, next: Option<NextExtension>) {
+        let removed = {
             let mut state = self.extender.state();
             if let Some(next) = next {
-                let at_once = match next.load {
-                    Load::Light => state.at_once + 1,
-                    Load::Heavy => state.at_once - 1,
-                    Load::TooMuch => state.at_once / 8 * 7,
+                let concurrency_limit = match next.load {
+                    Load::Light => state.concurrency_limit + 1,
+                    Load::Heavy => state.concurrency_limit - 1,
+                    Load::Overloaded => state.concurrency_limit / 8 * 7,
                 };
-                state.at_once = at_once.clamp(LEAST_AT_ONCE, MOST_AT_ONCE);
+                state.concurrency_limit = concurrency_limit.clamp(MIN_CONCURRENCY, MAX_CONCURRENCY);
             }
             match (state.locks.get_mut(&id), next) {
-                (Some(kept), Some(next)) => {
-                    (kept.next, kept.stop) = (next, None);
-                    state.later.insert((next.due, id));
+                (Some(scheduled), Some(next)) => {
+                    (scheduled.next, scheduled.abort_handle) = (next, None);
+                    state.upcoming.insert((next.due, id));
                     None
                 }
                 _ => state.locks.remove(&id),
             }
         };
-        drop(over);
+        drop(removed);
     }
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        if self.has_left {
+        if self.has_exited {
             return;
         }
-        let old = {
+        let old_waker = {
             let mut state = self.extender.state();
-            state.runs = false;
-            let Schedule { locks, later, .. } = &mut *state;
-            // Nobody drives the extensions that are under way any more.
-            let stuck =
-                locks.iter_mut().filter_map(|(id, kept)| kept.stop.take().map(|_| (kept.next.due, *id)));
-            later.extend(stuck);
+            state.has_task = false;
+            let Schedule { locks, upcoming, .. } = &mut *state;
+            // The extensions in flight are dropped together with the task. Schedule them again, so that the
+            // next task repeats them.
+            let interrupted = locks.iter_mut().filter_map(|(id, scheduled)| {
+                scheduled.abort_handle.take().map(|_| (scheduled.next.due, *id))
+            });
+            upcoming.extend(interrupted);
             state.waker.take()
         };
-        drop(old);
+        drop(old_waker);
     }
 }
 
+/// Runs the background task, which starts extensions as they become due until no lock is left.
 async fn drive(mut driver: Driver) {
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut timer = Timer::default();
     poll_fn(|cx| {
-        for _ in 0..STEPS_AT_ONCE {
-            while let Poll::Ready(Some((id, next))) = under_way.poll_next_unpin(cx) {
+        for _ in 0..STEPS_PER_POLL {
+            while let Poll::Ready(Some((id, next))) = in_flight.poll_next_unpin(cx) {
                 driver.finish(id, next);
             }
-            match driver.step(under_way.len(), cx) {
-                Step::Extend(id, kept, stopped) => under_way.push(Driver::extend(id, kept, stopped)),
+            match driver.step(in_flight.len(), cx) {
+                Step::Extend(id, scheduled, abort_registration) => {
+                    in_flight.push(Driver::extend(id, scheduled, abort_registration))
+                }
                 Step::Wait(until) => {
                     if timer.poll(until, &driver.extender.settings, cx).is_pending() {
                         return Poll::Pending;
                     }
                 }
-                Step::Leave => return Poll::Ready(()),
+                Step::Exit => return Poll::Ready(()),
             }
         }
-        // Others have their turn.
+        // Yield to the runtime, so that a long backlog of extensions does not starve other tasks.
         cx.waker().wake_by_ref();
         Poll::Pending
     })
     .await;
 }
 
-/// The task's timer, while it waits for a moment.
+/// The background task's timer. While it is set, it stores the time at which it fires and the sleep future.
 #[derive(Default)]
 struct Timer(Option<(Instant, BoxFuture<()>)>);
 
 impl Timer {
+    /// Returns `Ready` once `until` is reached, and always `Pending` if `until` is `None`. The sleep future
+    /// is reused for as long as `until` does not change.
     fn poll(&mut self, until: Option<Instant>, settings: &Settings, cx: &mut Context<'_>) -> Poll<()> {
         if self.0.as_ref().map(|(set, _)| *set) != until {
             self.0 = until.map(|until| (until, settings.sleep_until(until)));
@@ -292,12 +345,14 @@ impl Timer {
     }
 }
 
-/// Far more than a process that keeps up ever has under way at a time.
-const MOST_AT_ONCE: usize = 512;
-/// How many extensions may be under way at the start, and while nodes do not reply.
-const LEAST_AT_ONCE: usize = 16;
-/// How many extensions begin before other tasks have their turn.
-const STEPS_AT_ONCE: usize = 32;
+/// The upper bound of the limit on extensions in flight. A process that keeps up with its extensions needs
+/// far fewer.
+const MAX_CONCURRENCY: usize = 512;
+/// The initial value and the lower bound of the limit on extensions in flight. The limit falls back to this
+/// value while the nodes are unresponsive.
+const MIN_CONCURRENCY: usize = 16;
+/// The number of steps, such as starting an extension, after which the task yields to other tasks.
+const STEPS_PER_POLL: usize = 32;
 
 #[cfg(test)]
 mod tests {
@@ -319,15 +374,17 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(30);
 
+    /// How the extensions of a `TestLock` behave.
     #[derive(Debug)]
     enum Kind {
         Healthy,
         Failing,
         Panicking,
-        /// Its extension takes forever.
+        /// The extension never completes.
         Hanging,
     }
 
+    /// A fake lock that counts how many of its extensions have begun and ended.
     #[derive(Debug)]
     struct TestLock {
         kind: Kind,
@@ -336,7 +393,7 @@ mod tests {
     }
 
     impl Extendable for TestLock {
-        fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<Next>> {
+        fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<NextExtension>> {
             self.begun.fetch_add(1, Ordering::Relaxed);
             Box::pin(async move {
                 let _ended = Ended(&self.ended);
@@ -347,16 +404,17 @@ mod tests {
                 }
                 let now = TokioInstant::now().into_std();
                 let failed = matches!(self.kind, Kind::Failing);
-                let due = if failed { renewal.retry(now) } else { renewal.next(now, |_| 0) };
-                Some(Next {
+                let due = if failed { renewal.retry_due(now) } else { renewal.next_due(now, |_| 0) };
+                Some(NextExtension {
                     due,
                     deadline: now + TTL,
-                    load: if failed { Load::TooMuch } else { Load::Light },
+                    load: if failed { Load::Overloaded } else { Load::Light },
                 })
             })
         }
     }
 
+    /// Counts an extension as ended when its future completes, panics or is cancelled.
     struct Ended<'a>(&'a AtomicUsize);
 
     impl Drop for Ended<'_> {
@@ -370,14 +428,16 @@ mod tests {
             Arc::new(Self { kind, begun: AtomicUsize::new(0), ended: AtomicUsize::new(0) })
         }
 
-        fn kept(extender: &Arc<Extender>, kind: Kind) -> (Arc<Self>, ExtenderEntry) {
+        /// Creates a lock and registers it, with its first extension due after a third of the TTL.
+        fn registered(extender: &Arc<Extender>, kind: Kind) -> (Arc<Self>, ExtenderEntry) {
             let lock = Self::new(kind);
             let now = extender.settings.now();
-            let first = Next { due: now + TTL / 3, deadline: now + TTL, load: Load::Light };
-            let entry = extender.keep(lock.clone(), renewal(), first);
+            let first = NextExtension { due: now + TTL / 3, deadline: now + TTL, load: Load::Light };
+            let entry = extender.register(lock.clone(), renewal(), first);
             (lock, entry)
         }
 
+        /// Returns the numbers of extensions that have begun and that have ended.
         fn count(&self) -> (usize, usize) {
             (self.begun.load(Ordering::Relaxed), self.ended.load(Ordering::Relaxed))
         }
@@ -398,15 +458,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_extension_that_fails_or_panics_or_hangs_harms_no_other_lock() {
+    async fn failing_panicking_or_hanging_extension_does_not_affect_other_locks() {
         let extender = extender();
         let kinds = [Kind::Healthy, Kind::Failing, Kind::Panicking, Kind::Hanging];
         let (locks, entries): (Vec<_>, Vec<_>) =
-            kinds.into_iter().map(|kind| TestLock::kept(&extender, kind)).unzip();
+            kinds.into_iter().map(|kind| TestLock::registered(&extender, kind)).unzip();
         sleep(TTL * 10).await;
         let [healthy, failing, panicking, hanging] = [0, 1, 2, 3].map(|lock| locks[lock].count());
         assert_eq!((healthy, panicking, hanging), ((29, 29), (1, 1), (1, 0)));
-        // Every tenth of the TTL after the first third.
+        // The failing lock is first extended after a third of the TTL, and then retried every tenth of the
+        // TTL.
         assert!((96..=97).contains(&failing.0), "{failing:?}");
         assert_eq!(tasks(), 1);
         drop(entries);
@@ -415,69 +476,76 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lock_that_is_taken_out_is_not_extended_and_what_is_under_way_is_dropped() {
+    async fn removing_a_lock_cancels_its_scheduled_and_in_flight_extensions() {
         let extender = extender();
-        let (kept, _entry) = TestLock::kept(&extender, Kind::Healthy);
-        let (gone, entry) = TestLock::kept(&extender, Kind::Healthy);
-        let (hanging, hanging_entry) = TestLock::kept(&extender, Kind::Hanging);
+        let (healthy, _entry) = TestLock::registered(&extender, Kind::Healthy);
+        let (removed, entry) = TestLock::registered(&extender, Kind::Healthy);
+        let (hanging, hanging_entry) = TestLock::registered(&extender, Kind::Hanging);
         drop(entry);
         sleep(TTL / 2).await;
-        assert_eq!((gone.count(), hanging.count()), ((0, 0), (1, 0)));
+        assert_eq!((removed.count(), hanging.count()), ((0, 0), (1, 0)));
         drop(hanging_entry);
         sleep(Duration::from_millis(1)).await;
         assert_eq!(hanging.count(), (1, 1));
         sleep(TTL).await;
-        assert_eq!((kept.count(), hanging.count(), tasks()), ((4, 4), (1, 1), 1));
+        assert_eq!((healthy.count(), hanging.count(), tasks()), ((4, 4), (1, 1), 1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lock_that_is_taken_out_as_its_extension_begins_is_not_extended() {
+    async fn lock_removed_just_before_its_extension_starts_is_not_extended() {
         let extender = extender();
-        extender.state().runs = true;
-        let mut driver = Driver { extender: extender.clone(), has_left: false };
-        let (lock, entry) = TestLock::kept(&extender, Kind::Healthy);
+        // Pretend that the task is running, so that none is spawned and the test can step the driver itself.
+        extender.state().has_task = true;
+        let mut driver = Driver { extender: extender.clone(), has_exited: false };
+        let (lock, entry) = TestLock::registered(&extender, Kind::Healthy);
         sleep(TTL / 2).await;
         let step = driver.step(0, &Context::from_waker(Waker::noop()));
-        let Step::Extend(id, kept, stopped) = step else { panic!("it is due") };
+        let Step::Extend(id, scheduled, abort_registration) = step else {
+            panic!("the extension should be due")
+        };
         drop(entry);
-        Driver::extend(id, kept, stopped).await;
+        Driver::extend(id, scheduled, abort_registration).await;
         assert_eq!(lock.count().1, 0);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_locks_of_a_task_that_is_dropped_are_taken_over_by_the_next() {
+    async fn new_task_extends_the_locks_of_a_dropped_task() {
         let extender = extender();
-        let driver = Driver { extender: extender.clone(), has_left: false };
-        extender.state().runs = true;
-        let (first, _first) = TestLock::kept(&extender, Kind::Healthy);
+        let driver = Driver { extender: extender.clone(), has_exited: false };
+        extender.state().has_task = true;
+        let (first, _first) = TestLock::registered(&extender, Kind::Healthy);
         sleep(TTL / 2).await;
-        // As the end of a runtime does.
+        // Drop the driver, as a runtime drops its tasks when it shuts down.
         drop(driver);
-        assert_eq!((first.count(), tasks()), ((0, 0), 0), "nobody extends it");
-        let (_, _second) = TestLock::kept(&extender, Kind::Healthy);
+        assert_eq!((first.count(), tasks()), ((0, 0), 0), "no task should be extending the lock");
+        let (_, _second) = TestLock::registered(&extender, Kind::Healthy);
         sleep(TTL).await;
-        assert_eq!((first.count(), tasks()), ((3, 3), 1), "at once, and every third of the TTL");
+        assert_eq!(
+            (first.count(), tasks()),
+            ((3, 3), 1),
+            "the new task should extend the lock at once, and then every third of the TTL"
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn when_extensions_fall_behind_the_nearest_deadlines_go_first() {
+    async fn backlogged_locks_are_extended_in_order_of_expiry() {
         let extender = extender();
-        let keep = |kind, deadline| {
+        let register = |kind, deadline| {
             let lock = TestLock::new(kind);
             let now = extender.settings.now();
             (
                 lock.clone(),
-                extender.keep(
+                extender.register(
                     lock,
                     renewal(),
-                    Next { due: now, deadline: now + deadline, load: Load::Light },
+                    NextExtension { due: now, deadline: now + deadline, load: Load::Light },
                 ),
             )
         };
-        let mut hanging: Vec<_> = (0..LEAST_AT_ONCE).map(|_| keep(Kind::Hanging, TTL)).collect();
+        let mut hanging: Vec<_> = (0..MIN_CONCURRENCY).map(|_| register(Kind::Hanging, TTL)).collect();
         sleep(Duration::from_millis(1)).await;
-        let waiting = [3, 1, 2].map(|share| keep(Kind::Hanging, share * TTL));
-        let begun = || waiting.each_ref().map(|(lock, _)| lock.count().0);
+        let overdue = [3, 1, 2].map(|factor| register(Kind::Hanging, factor * TTL));
+        let begun = || overdue.each_ref().map(|(lock, _)| lock.count().0);
         for expected in [[0, 0, 0], [0, 1, 0], [0, 1, 1], [1, 1, 1]] {
             sleep(Duration::from_millis(1)).await;
             assert_eq!(begun(), expected);

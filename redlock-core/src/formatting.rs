@@ -1,4 +1,8 @@
-//! Texts of others, such as names, errors and notes: cut, in one line, and printable.
+//! Makes text from outside the library safe to include in error messages and logs.
+//!
+//! Resource names, notes and the errors of servers can be very long, span several lines or contain control
+//! characters. The helpers in this module truncate such text, join its lines, and escape the characters that
+//! are not printable.
 
 use std::{
     any::Any,
@@ -6,7 +10,8 @@ use std::{
     fmt::{self, Write as _},
 };
 
-/// `Debug` as `Display`: an error that leaves `main` is printed with it.
+/// Implements `Debug` for error types by calling `Display`. Rust uses `Debug` to print an error that `main`
+/// returns, so the `Debug` output should be readable too.
 macro_rules! debug_as_display {
     ($($Error:ty),*) => {$(
         /// Prints the same text as `Display`.
@@ -20,41 +25,44 @@ macro_rules! debug_as_display {
 
 pub(crate) use debug_as_display;
 
-/// As much of a text as an error or a log has room for. `Debug` quotes it.
+/// Prints a text, truncated to a length that suits an error message or a log line. `Debug` also puts the text
+/// in quotes.
 pub(crate) struct Excerpt<'a>(pub(crate) &'a str);
 
 impl Excerpt<'_> {
-    /// The beginning, and whether there is more.
-    fn cut(&self) -> (&str, bool) {
-        let end = self.0.char_indices().nth(LONGEST).map(|(end, _)| end);
+    /// Returns the part of the text that is printed, and whether anything was cut off.
+    fn truncated(&self) -> (&str, bool) {
+        let end = self.0.char_indices().nth(MAX_EXCERPT_CHARS).map(|(end, _)| end);
         (&self.0[..end.unwrap_or(self.0.len())], end.is_some())
     }
 }
 
 impl fmt::Display for Excerpt<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (start, more) = self.cut();
+        let (start, is_truncated) = self.truncated();
         f.write_str(start)?;
-        if more { f.write_char('…') } else { Ok(()) }
+        if is_truncated { f.write_char('…') } else { Ok(()) }
     }
 }
 
 impl fmt::Debug for Excerpt<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (start, more) = self.cut();
+        let (start, is_truncated) = self.truncated();
         write!(f, "{start:?}")?;
-        if more { f.write_char('…') } else { Ok(()) }
+        if is_truncated { f.write_char('…') } else { Ok(()) }
     }
 }
 
-/// As much of [`all_of`] an error as a log has room for.
+/// Formats an error and its chain of sources on one line, truncated to a length that suits a log.
 pub(crate) fn with_sources(error: &dyn Error) -> String {
-    Excerpt(&all_of(error)).to_string()
+    Excerpt(&full_error_text(error)).to_string()
 }
 
-/// An error and its sources, as the client library prints them. A source is left out when the text already
-/// has it: some errors print their source themselves.
-pub(crate) fn all_of(error: &dyn Error) -> String {
+/// Formats an error and its chain of sources on one line, without truncating the result.
+///
+/// Some errors include their source in their own message. A source is therefore skipped if the text already
+/// ends with it.
+pub(crate) fn full_error_text(error: &dyn Error) -> String {
     let mut text = in_one_line(&error.to_string());
     let mut source = error.source();
     while let Some(error) = source {
@@ -68,34 +76,37 @@ pub(crate) fn all_of(error: &dyn Error) -> String {
     text
 }
 
-/// The message of a panic. That of a failed assertion has several lines.
+/// Returns the message of a panic on one line. The message of a failed assertion would otherwise span several
+/// lines.
 pub(crate) fn panic_text(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no message");
     in_one_line(text)
 }
 
-/// The words of a text that anybody may have written. What moves the cursor or reorders the line is escaped.
+/// Makes untrusted text safe to print on one line. Each run of whitespace becomes one space, and characters
+/// that could move the cursor or reorder the line are escaped.
 pub(crate) fn in_one_line(text: &str) -> String {
     printable(&text.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
-/// The text with what is invisible, or reorders what is around it, escaped.
+/// Escapes the characters in `text` that are invisible or that reorder the text around them.
 pub(crate) fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
-    for letter in text.chars() {
-        // Quotes and backslashes stay: what matters is that nothing is invisible.
-        if matches!(letter, '"' | '\'' | '\\') {
-            shown.push(letter);
+    for character in text.chars() {
+        // `escape_debug` would also escape quotes and backslashes. They are visible, so leave them unchanged.
+        if matches!(character, '"' | '\'' | '\\') {
+            shown.push(character);
         } else {
-            shown.extend(letter.escape_debug());
+            shown.extend(character.escape_debug());
         }
     }
     shown
 }
 
-/// In characters: more than names and errors usually have.
-const LONGEST: usize = 400;
+/// The number of characters after which an [`Excerpt`] is truncated. Typical names and error messages are
+/// shorter.
+const MAX_EXCERPT_CHARS: usize = 400;
 
 #[cfg(test)]
 mod tests {
@@ -105,15 +116,18 @@ mod tests {
     use crate::{MemoryBackend, Redlock, TokioRuntime};
 
     #[test]
-    fn a_long_text_is_cut_after_a_whole_character() {
-        let whole = "é".repeat(LONGEST);
+    fn long_text_is_truncated_at_a_character_boundary() {
+        let whole = "é".repeat(MAX_EXCERPT_CHARS);
         assert_eq!(Excerpt(&whole).to_string(), whole);
         assert_eq!(Excerpt(&format!("{whole}é")).to_string(), format!("{whole}…"));
         assert_eq!(format!("{:?}", Excerpt(&format!("{whole}é"))), format!("{whole:?}…"));
         assert_eq!(format!("{:?}", Excerpt("a\n")), r#""a\n""#);
     }
 
-    /// What a caller can print of a manager with a node of this name, of a lock on it, and of errors.
+    /// Returns the printed forms of a manager, a request, a lock, its handles and several errors. `name` is
+    /// used as the name of both the first node and the resource.
+    ///
+    /// Also asserts that none of the texts contains the whole lock token.
     async fn printed(name: &str) -> Vec<String> {
         let (runtime, ttl) = (TokioRuntime::current(), Duration::from_secs(10));
         let nodes = [(); 3].map(|()| MemoryBackend::new(runtime.clone()));
@@ -140,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn whatever_a_caller_prints_is_a_line() {
+    async fn public_types_print_one_short_line_without_the_lock_token() {
         let down = "indeterminate: connection refused";
         let no_quorum = format!("(1 attempt; a: {down}; node 1: {down}; node 2: {down})");
         let lock = r#"Lock { resources: ["a"], token: Token(01234567…), remaining: 9.898s, .. }"#;
@@ -177,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn every_source_of_an_error_is_printed_once() {
+    fn error_sources_are_printed_without_repetition() {
         let io = || Some(Box::new(Cause { text: "refused (os error 111)", source: None }));
         let expected = "connection failed: io: refused (os error 111)";
         assert_eq!(failed(Cause { text: "io: refused (os error 111)", source: io() }), expected);
@@ -185,20 +199,20 @@ mod tests {
     }
 
     #[test]
-    fn a_source_of_several_lines_is_printed_in_one() {
+    fn multiline_error_source_is_printed_on_one_line() {
         let source = Cause { text: "parse error at 1\n\n  unexpected end\n", source: None };
         assert_eq!(failed(source), "connection failed: parse error at 1 unexpected end");
     }
 
     #[test]
-    fn a_text_moves_no_cursor_and_reorders_nothing_however_often_it_is_printed() {
+    fn control_characters_are_escaped_exactly_once() {
         let shown = in_one_line("\u{202e}it's\u{1b}[2J\r\n\u{85}\u{2028} \"\u{e4}\"\0");
         assert_eq!(shown, "\\u{202e}it's\\u{1b}[2J \"\u{e4}\"\\0");
         assert_eq!(in_one_line(&shown), shown);
     }
 
     #[test]
-    fn a_panic_is_printed_in_one_line() {
+    fn panic_message_is_printed_on_one_line() {
         assert_eq!(panic_text(&"no"), "no");
         assert_eq!(panic_text(&"failed\n  left: 1\n right: 2".to_owned()), "failed left: 1 right: 2");
         assert_eq!(panic_text(&7), "no message");

@@ -45,7 +45,8 @@ pub use async_trait::async_trait;
 pub use self::runtime::SmolRuntime;
 #[cfg(feature = "tokio")]
 pub use self::runtime::{NoRuntime, TokioRuntime};
-// The module `node` shows them. Programs name them without it, too.
+// These types are documented in the `node` module. This hidden re-export lets programs also import them from
+// the crate root.
 #[doc(hidden)]
 pub use self::node::*;
 pub use self::{

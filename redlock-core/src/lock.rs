@@ -1,4 +1,9 @@
-//! A lock that its owner holds, and its parts, for a hand-over.
+//! Defines [`Lock`], the guard that a successful acquire returns, and [`LockParts`], which transfers a lock
+//! to another process.
+//!
+//! A `Lock` decides how the lock ends: it is unlocked, dropped, forgotten or transferred. The validity and
+//! the extension logic are in the `lease` submodule, because the lock shares them with its leases and with
+//! the background task that keeps it alive.
 
 use std::{
     fmt,
@@ -13,14 +18,14 @@ use crate::{
     error::{Error, reply::NodeReply},
     lock::{
         hold::{HoldLimits, HoldUntil},
-        lease::{Lease, LeaseState, Share},
+        lease::{Lease, LeaseRef, LeaseState},
     },
     queue::Ticket,
     resources::Resources,
-    round::{WonRound, annotation, held, nodes::Nodes},
+    round::{SuccessfulRound, annotation, held, nodes::Nodes},
     rules::drift::Ttl,
     runtime::box_cold,
-    telemetry::{Call, Kind, Loss, Outcome},
+    telemetry::{Call, CallKind, Loss, Outcome},
     token::Token,
 };
 
@@ -62,46 +67,54 @@ pub(crate) mod lease;
 /// time has passed. If you unlock or drop the lock earlier, its keys expire when the minimum hold ends.
 #[must_use = "dropping a lock releases it; bind it with `let lock = ..`, because `let _ = ..` drops it"]
 pub struct Lock {
-    state: Share,
+    state: LeaseRef,
+    /// The TTL of the acquire, or of the last successful call to `extend`. Automatic extensions use this TTL.
     ttl: Ttl,
     attempts: u32,
     took: Duration,
     replies: Vec<NodeReply>,
-    /// When it may be released, and when a keep-alive ends, if it has such a time. Boxed, as few locks do.
+    /// The times at which the minimum hold and the maximum hold end. The value is boxed to keep `Lock` small,
+    /// because few locks have either limit.
     until: Option<Box<HoldUntil>>,
-    /// Whether `Drop` still has to release it.
-    armed: bool,
+    /// Whether `Drop` must release the lock. `unlock`, `forget` and `into_parts` clear this flag.
+    release_on_drop: bool,
 }
 
 impl Lock {
-    /// The lock of a round that was won. Others of the process wait for it behind the ticket.
+    /// Creates the lock after a quorum has granted it.
+    ///
+    /// The lock keeps `ticket`, which is the call's place in the lock manager's wait queue. Other calls of
+    /// this manager that want the same lock wait until the ticket is dropped.
     pub(crate) fn new(
         nodes: &Arc<Nodes>,
-        won: WonRound,
+        won: SuccessfulRound,
         ttl: Ttl,
         hold: &HoldLimits,
         mut ticket: Ticket,
     ) -> Self {
-        let WonRound { claim, start, valid_until, took, replies, fence } = won;
-        let until = hold.from(start);
-        let valid_until = until.as_ref().map_or(valid_until, |until| until.cut(valid_until));
+        let SuccessfulRound { claim, start, valid_until, took, replies, fence } = won;
+        let until = hold.starting_at(start);
+        let valid_until = until.as_ref().map_or(valid_until, |until| until.cap_valid_until(valid_until));
         if !claim.shared {
-            // Calls that want the lock alone go on asking the nodes, as more readers may come.
-            ticket.won(start, valid_until);
+            // Local calls queue only behind an exclusive lock. While a shared lock is held, local writers
+            // must keep sending requests to the nodes, because more readers may arrive.
+            ticket.mark_held(start, valid_until);
         }
         let max_hold_end = until.as_ref().and_then(|until| until.max);
         let state = LeaseState::new(nodes.clone(), claim, start, valid_until, max_hold_end, ticket, fence);
-        Self { state: Share::of_owner(state), ttl, attempts: 1, took, replies, until, armed: true }
+        Self { state: LeaseRef::new(state), ttl, attempts: 1, took, replies, until, release_on_drop: true }
     }
 
-    /// The same lock, whose note has been sent, if it has one.
-    pub(crate) async fn annotated(self) -> Self {
+    /// Sends the lock's note (a text that describes the holder) to the nodes, if there is a note, and returns
+    /// the lock.
+    pub(crate) async fn with_note_sent(self) -> Self {
         annotation::write(&self.state.nodes, &self.state.claim).await;
         self
     }
 
-    /// The same lock, which took so many attempts more.
-    pub(crate) fn after(mut self, attempts: u32) -> Self {
+    /// Adds the failed attempts that preceded the successful attempt to the count that [`Lock::attempts`]
+    /// returns.
+    pub(crate) fn with_earlier_attempts(mut self, attempts: u32) -> Self {
         self.attempts = self.attempts.saturating_add(attempts);
         self
     }
@@ -402,11 +415,14 @@ impl Lock {
     ///
     /// Dropping the future releases the lock in the background.
     pub async fn unlock(mut self) -> Result<UnlockOutcome, Error> {
-        self.armed = false;
+        self.release_on_drop = false;
         release(&self.state, self.hold_until(|until| until.min)).await
     }
 
-    /// Asks the nodes whether the lock is still held, and then drops it, so that its last lease releases it.
+    /// Checks that the nodes still hold the lock by extending it once, and then drops the lock.
+    ///
+    /// `with_outcome` calls this instead of `unlock` if a task still has a [`Lease`] when the closure
+    /// finishes. The lock is then released when the last `Lease` is dropped.
     pub(crate) async fn check_and_drop(self) -> Result<UnlockOutcome, Error> {
         match self.state.extend_within(self.ttl, Duration::MAX, self.hold_until(|until| until.max)).await {
             Ok(()) => Ok(UnlockOutcome::Deferred),
@@ -437,7 +453,7 @@ impl Lock {
     /// # }
     /// ```
     pub fn forget(mut self) {
-        self.armed = false;
+        self.release_on_drop = false;
         self.state.end();
         drop(self.state.take_ticket());
     }
@@ -469,16 +485,17 @@ impl Lock {
     /// still unanswered, any keys that the request creates are removed in the background.
     #[must_use]
     pub fn into_parts(mut self) -> LockParts {
-        self.armed = false;
+        self.release_on_drop = false;
         let remaining = self.remaining();
         let LeaseState { nodes, claim, .. } = &*self.state;
         self.state.end();
         drop(self.state.take_ticket());
-        // The process that takes the lock over cannot know of them.
-        let unsettled = (0..nodes.len()).filter(|node| claim.ledger.is_unsettled(*node)).collect();
+        // A request that a node has not answered may still write the keys. The process that takes the lock
+        // over cannot know about such requests, so this process releases the keys on those nodes.
+        let unsettled = (0..nodes.len()).filter(|node| claim.ledger.is_write_uncertain(*node)).collect();
         drop(nodes.release_from(claim, unsettled));
         let now = nodes.now();
-        let left = self.until.as_ref().map(|until| until.left(now)).unwrap_or_default();
+        let left = self.until.as_ref().map(|until| until.remaining(now)).unwrap_or_default();
         LockParts {
             remaining,
             longest_ttl: claim.ledger.ttl().get(),
@@ -490,7 +507,7 @@ impl Lock {
         }
     }
 
-    pub(crate) fn state(&self) -> &Share {
+    pub(crate) fn state(&self) -> &LeaseRef {
         &self.state
     }
 
@@ -498,7 +515,8 @@ impl Lock {
         self.ttl
     }
 
-    /// One of the moments that bound how long it is held, if it has that one.
+    /// Returns the end of the minimum or the maximum hold, whichever `which` selects, or `None` if the lock
+    /// does not have that limit.
     pub(crate) fn hold_until(&self, which: impl FnOnce(&HoldUntil) -> Option<Instant>) -> Option<Instant> {
         self.until.as_deref().and_then(which)
     }
@@ -512,14 +530,14 @@ impl fmt::Debug for Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        if self.armed {
+        if self.release_on_drop {
             let LeaseState { nodes, claim, .. } = &*self.state;
             let is_kept = self.state.keep_until(self.hold_until(|until| until.min)).is_some();
             self.state.end_by_drop();
             if is_kept {
-                nodes.telemetry().kept(&claim.token);
+                nodes.telemetry().lock_kept(&claim.token);
             } else {
-                nodes.telemetry().dropped(&claim.token);
+                nodes.telemetry().lock_dropped(&claim.token);
             }
         }
     }
@@ -653,31 +671,38 @@ impl From<Lock> for LockParts {
     }
 }
 
-async fn release(state: &LeaseState, min: Option<Instant>) -> Result<UnlockOutcome, Error> {
+/// Ends the lease and releases the lock on all nodes. This is the implementation of [`Lock::unlock`].
+///
+/// If `min_hold_end` has not been reached, the keys are not removed. Where the backends support it, their TTL
+/// is shortened so that they expire at that time.
+async fn release(state: &LeaseState, min_hold_end: Option<Instant>) -> Result<UnlockOutcome, Error> {
     let LeaseState { nodes, claim, .. } = state;
     let release = || async {
-        if let Some(remaining) = state.keep_until(min) {
+        if let Some(remaining) = state.keep_until(min_hold_end) {
             let start = nodes.now();
             if nodes.can_shorten() && !box_cold(held::shorten(nodes, claim, remaining)).await {
                 state.report_lost(Loss::Gone);
-                // The keys on the remaining minority protect nothing, and would only hinder other clients.
+                // The lock is lost. Keys that remain on a minority of the nodes protect nothing and would
+                // only hinder other clients, so remove them.
                 drop(nodes.release_all(claim));
                 return Ok(UnlockOutcome::NotHeld);
             }
             let elapsed = nodes.now() - start;
             return Ok(UnlockOutcome::Kept { remaining: remaining.saturating_sub(elapsed) });
         }
-        let has_lapsed = !state.end();
-        // The removal is sent right behind the release, which does not wait for it.
-        let released = state.take_ticket().pass_on_behind(held::release(nodes, claim));
+        let was_valid = state.end();
+        // If the lock has a note, the request that removes the note is sent directly after the release, so
+        // that the release is not delayed.
+        let released = state.take_ticket().release_and_pass_turn(held::release(nodes, claim));
         let released = match claim.note {
             Some(_) => box_cold(join(released, annotation::remove(nodes, claim))).await.0,
             None => released.await,
         };
         match released {
             Ok(true) => Ok(UnlockOutcome::Released),
-            Err(lost) if !has_lapsed => Err(lost.into_holder_error(&claim.resources)),
-            // The nodes say so, or have said nothing about a lock that has lapsed anyway.
+            Err(failed) if was_valid => Err(failed.into_holder_error(&claim.resources)),
+            // Either the nodes replied that the keys were gone, or too few nodes replied but the lock was
+            // already known to be expired or lost.
             Ok(false) | Err(_) => {
                 state.report_lost(Loss::Gone);
                 Ok(UnlockOutcome::NotHeld)
@@ -685,8 +710,8 @@ async fn release(state: &LeaseState, min: Option<Instant>) -> Result<UnlockOutco
         }
     };
     let (telemetry, clock) = (nodes.telemetry(), &**nodes.runtime());
-    let call = Call::begin(telemetry, Kind::Unlock, clock, &claim.resources, Some(&claim.token));
-    call.watch(release, |outcome| match outcome {
+    let call = Call::begin(telemetry, CallKind::Unlock, clock, &claim.resources, Some(&claim.token));
+    call.instrument(release, |outcome| match outcome {
         UnlockOutcome::Released | UnlockOutcome::Deferred => Outcome::Released,
         UnlockOutcome::NotHeld => Outcome::NotHeld,
         UnlockOutcome::Kept { .. } => Outcome::Kept,

@@ -1,4 +1,7 @@
-//! What the clones of a lock manager share.
+//! The state that all clones of a `Redlock` share.
+//!
+//! Each request keeps the [`Manager`] alive through an `Arc`, and uses it to reach the nodes and to
+//! coordinate with the other calls of the same lock manager.
 
 use std::sync::Arc;
 
@@ -7,11 +10,12 @@ use crate::{
     round::nodes::Nodes,
 };
 
+/// The nodes of a lock manager, and the local state that coordinates its concurrent calls.
 pub(crate) struct Manager {
     pub(crate) nodes: Arc<Nodes>,
-    /// The calls of this process that want the same names.
+    /// The wait queues, in which calls that want the same names take turns.
     pub(crate) waiters: Arc<Waiters>,
-    /// The names that calls for any one of several names are trying right now.
+    /// The names that `lock_any` and semaphore calls are currently trying to acquire.
     pub(crate) reservations: Reservations,
 }
 

@@ -1,11 +1,17 @@
-//! An in-memory server for unit tests, examples and simulations.
+//! An in-memory lock server for unit tests, examples and simulations.
+//!
+//! `MemoryBackend` is the client side: it turns each request into a `Command`, submits the command to the
+//! simulated server in the `server` module, and converts the outcome into a reply. Its other methods let a
+//! test read or change the server's data and inject faults.
 
 use std::{collections::BTreeMap, fmt, num::NonZeroU64, pin::pin, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use futures_util::future::{Either, select};
 
-use self::server::{Armed, Counting, Failure, Order, Outcome, Server, Verb, counter_ttl, unreachable};
+use self::server::{
+    Command, CounterUpdate, Failure, Outcome, Server, Verb, WatchHandle, connection_error, counter_ttl,
+};
 use crate::{
     backend::{
         Acquire, AcquireFenced, AcquireReply, Annotate, BackendError, BackendErrorKind, Extend, FencedReply,
@@ -17,7 +23,7 @@ use crate::{
     resources::Resources,
     rules::drift::MAX_TTL,
     runtime::Runtime,
-    token::SHARED,
+    token::SHARED_MARKER,
 };
 
 mod keys;
@@ -78,14 +84,14 @@ pub use self::register::{FencedRegister, StaleFence};
 #[derive(Clone)]
 pub struct MemoryBackend {
     name: Option<String>,
-    node: Arc<Server>,
+    server: Arc<Server>,
 }
 
 impl MemoryBackend {
     /// Creates an empty, running server that uses the clocks of `runtime`.
     #[must_use]
     pub fn new(runtime: impl Runtime) -> Self {
-        Self { name: None, node: Arc::new(Server::new(runtime)) }
+        Self { name: None, server: Arc::new(Server::new(runtime)) }
     }
 
     /// Sets the name that identifies this server in error messages. By default, the server has no name.
@@ -115,13 +121,13 @@ impl MemoryBackend {
     /// # }
     /// ```
     pub fn stop(&self) {
-        self.node.state().stopped = true;
+        self.server.state().stopped = true;
     }
 
     /// Resumes a server that [`stop`](Self::stop) paused. The queued requests run first.
     pub fn resume(&self) {
-        self.node.state().stopped = false;
-        self.node.run_due();
+        self.server.state().stopped = false;
+        self.server.run_due();
     }
 
     /// Shuts the server down until you call [`start`](Self::start).
@@ -146,11 +152,11 @@ impl MemoryBackend {
     /// ```
     pub fn shut_down(&self) {
         let waiting = {
-            let mut state = self.node.state();
+            let mut state = self.server.state();
             state.down = true;
             (std::mem::take(&mut state.inbox), std::mem::take(&mut state.watches))
         };
-        // Without the lock, because it wakes waiting tasks.
+        // Dropping the queued requests and the watches wakes their tasks, so do it after unlocking the mutex.
         drop(waiting);
     }
 
@@ -159,9 +165,9 @@ impl MemoryBackend {
     /// If the server was only paused, this method [resumes](Self::resume) it and leaves the uptime unchanged.
     /// A server that has never been restarted reports an uptime of [`Duration::MAX`].
     pub fn start(&self) {
-        let now = self.node.runtime.now();
+        let now = self.server.runtime.now();
         {
-            let mut state = self.node.state();
+            let mut state = self.server.state();
             if state.down {
                 state.down = false;
                 state.started = Some(now);
@@ -181,13 +187,13 @@ impl MemoryBackend {
 
     /// Delays each new request by `delay` before the server runs it. The default is zero.
     pub fn delay_requests(&self, delay: Duration) {
-        self.node.state().request_delay = delay.min(MAX_TTL);
+        self.server.state().request_delay = delay.min(MAX_TTL);
     }
 
     /// Delays each reply by `delay`, without delaying the request's effect on the server. The default is
     /// zero.
     pub fn delay_replies(&self, delay: Duration) {
-        self.node.state().reply_delay = delay;
+        self.server.state().reply_delay = delay;
     }
 
     /// Makes the next `requests` requests fail with an error of the given `kind`, without running them.
@@ -211,7 +217,7 @@ impl MemoryBackend {
     /// # }
     /// ```
     pub fn fail_next(&self, requests: usize, kind: BackendErrorKind) {
-        self.node.state().failures = Some((requests, Failure::Refuse(kind)));
+        self.server.state().failures = Some((requests, Failure::Refuse(kind)));
     }
 
     /// Makes the server run the next `requests` requests but lose their replies.
@@ -219,7 +225,7 @@ impl MemoryBackend {
     /// The callers receive [`BackendErrorKind::Indeterminate`] errors. This call replaces any failures that
     /// remain from an earlier call to this method or to [`fail_next`](Self::fail_next).
     pub fn lose_next_replies(&self, requests: usize) {
-        self.node.state().failures = Some((requests, Failure::LoseReply));
+        self.server.state().failures = Some((requests, Failure::LoseReply));
     }
 
     /// Removes all keys, [fencing counters](Self::counter) and [notes](Self::note), like Redis's `FLUSHALL`.
@@ -241,7 +247,7 @@ impl MemoryBackend {
     /// # }
     /// ```
     pub fn clear(&self) {
-        self.node.change(|state| {
+        self.server.mutate(|state| {
             state.keys.clear();
             state.counters.clear();
             state.notes.clear();
@@ -268,13 +274,13 @@ impl MemoryBackend {
     /// # }
     /// ```
     pub fn set(&self, resource: impl Into<String>, value: impl Into<String>, ttl: Duration) {
-        let expires = self.node.runtime.now() + ttl.min(MAX_TTL);
-        self.node.change(|state| state.keys.put(&resource.into(), value.into(), expires));
+        let expires = self.server.runtime.now() + ttl.min(MAX_TTL);
+        self.server.mutate(|state| state.keys.put(&resource.into(), value.into(), expires));
     }
 
     /// Removes a key regardless of who holds it, which force-releases the lock on this server.
     pub fn remove(&self, resource: &str) {
-        self.node.change(|state| state.keys.remove(resource));
+        self.server.mutate(|state| state.keys.remove(resource));
     }
 
     /// Returns the value of a key, or `None` if the key does not exist or has expired.
@@ -314,8 +320,8 @@ impl MemoryBackend {
     /// The closure runs while the server's internal mutex is locked. If the closure uses this server, the
     /// call deadlocks or panics.
     pub fn with_key<T>(&self, resource: &str, look: impl FnOnce(&str, Duration) -> T) -> Option<T> {
-        let now = self.node.runtime.now();
-        self.node.state().keys.get(resource, now).map(|key| look(key.value(), key.expires() - now))
+        let now = self.server.runtime.now();
+        self.server.state().keys.get(resource, now).map(|key| look(key.value(), key.expires() - now))
     }
 
     /// Returns the counter from which the server issues [fencing tokens](crate::Lock::fence) for a resource.
@@ -323,20 +329,20 @@ impl MemoryBackend {
     /// Returns `None` if the resource has no counter yet, or if its counter has expired.
     #[must_use]
     pub fn counter(&self, resource: &str) -> Option<NonZeroU64> {
-        let now = self.node.runtime.now();
-        self.node.state().counters.get(resource, now).map(|counter| *counter.value())
+        let now = self.server.runtime.now();
+        self.server.state().counters.get(resource, now).map(|counter| *counter.value())
     }
 
     /// Sets the [fencing counter](Self::counter) of a resource to any value, even one below the current
     /// value. The counter gets a TTL of [`MAX_TTL`].
     pub fn set_counter(&self, resource: &str, counter: NonZeroU64) {
-        let expires = self.node.runtime.now() + MAX_TTL;
-        self.node.change(|state| state.counters.put(resource, counter, expires));
+        let expires = self.server.runtime.now() + MAX_TTL;
+        self.server.mutate(|state| state.counters.put(resource, counter, expires));
     }
 
     /// Removes the [fencing counter](Self::counter) of a resource, to simulate a server that has lost data.
     pub fn remove_counter(&self, resource: &str) {
-        self.node.change(|state| state.counters.remove(resource));
+        self.server.mutate(|state| state.counters.remove(resource));
     }
 
     /// Returns the [note](crate::Note) stored for a key, or `None` if there is no note or it has expired.
@@ -345,8 +351,8 @@ impl MemoryBackend {
     /// client that wrote it no longer holds the key.
     #[must_use]
     pub fn note(&self, resource: &str) -> Option<String> {
-        let now = self.node.runtime.now();
-        self.node.state().notes.get(resource, now).map(|note| note.value().text.clone())
+        let now = self.server.runtime.now();
+        self.server.state().notes.get(resource, now).map(|note| note.value().text.clone())
     }
 
     /// Returns the number of readers, which are clients with a [shared lock](crate::LockRequest::shared),
@@ -355,9 +361,9 @@ impl MemoryBackend {
     /// While a key has readers, its value is the text `(shared)`.
     #[must_use]
     pub fn readers(&self, resource: &str) -> usize {
-        let now = self.node.runtime.now();
-        let mut state = self.node.state();
-        state.look(resource, now);
+        let now = self.server.runtime.now();
+        let mut state = self.server.state();
+        state.prune_readers(resource, now);
         state.readers.get(resource).map_or(0, BTreeMap::len)
     }
 
@@ -366,54 +372,65 @@ impl MemoryBackend {
     /// The count excludes [`watch`](LockBackend::watch) and [`hold_back`](LockBackend::hold_back) requests.
     #[must_use]
     pub fn requests(&self) -> u64 {
-        self.node.state().requests
+        self.server.state().requests
     }
 
-    /// The number of keys and notes.
+    /// Returns the number of unexpired keys plus the number of unexpired notes.
     #[cfg(all(test, feature = "conformance"))]
-    pub(crate) fn keys(&self) -> usize {
-        let now = self.node.runtime.now();
-        let mut state = self.node.state();
+    pub(crate) fn key_count(&self) -> usize {
+        let now = self.server.runtime.now();
+        let mut state = self.server.state();
         state.keys.expire(now);
         state.notes.expire(now);
         state.keys.len() + state.notes.len()
     }
 
-    async fn ask<T: Answerable>(
+    /// Sends one command to the server, waits up to `timeout` for the outcome, and converts it to a `T`.
+    async fn send<T: FromOutcome>(
         &self,
         verb: Verb,
         resources: &Resources,
         shared: bool,
         timeout: Duration,
     ) -> Result<T, BackendError> {
-        let order = Order { verb, resources: resources.clone(), shared, again: false };
-        self.within(timeout, self.reply(order)).await.map(T::from_outcome)
+        let command = Command { verb, resources: resources.clone(), shared, again: false };
+        self.with_timeout(timeout, self.round_trip(command)).await.map(T::from_outcome)
     }
 
-    async fn reply(&self, order: Order) -> Result<Outcome, BackendError> {
-        let outcome = self.node.arrive(order)?.await.unwrap_or_else(|_| Err(unreachable("connection reset")));
-        self.on_its_way_back().await;
+    /// Submits a command to the server and waits for the outcome, including any simulated delays.
+    ///
+    /// If the server shuts down while the command is queued, this method returns a "connection reset" error.
+    async fn round_trip(&self, command: Command) -> Result<Outcome, BackendError> {
+        let outcome =
+            self.server.submit(command)?.await.unwrap_or_else(|_| Err(connection_error("connection reset")));
+        self.delay_reply().await;
         outcome
     }
 
-    async fn on_its_way_back(&self) {
-        let delay = self.node.state().reply_delay;
+    /// Sleeps for the simulated time that a reply takes to travel back to the client.
+    async fn delay_reply(&self) {
+        let delay = self.server.state().reply_delay;
         if !delay.is_zero() {
-            self.node.runtime.sleep(delay).await;
+            self.server.runtime.sleep(delay).await;
         }
     }
 
-    /// Looks at the keys, and again whenever they may have become free. Who is eager takes a change for that.
+    /// Waits until the watched keys are free or, for a reader, until no waiting writer blocks new readers.
+    ///
+    /// This method checks the keys again whenever the server reports a change or the keys are due to expire.
+    /// An eager watch skips the check after a reported change and completes, even if the keys are still held.
     async fn until_free(&self, request: &Watch<'_>) -> Result<(), BackendError> {
         let Watch { resources, shared, eager, .. } = *request;
         loop {
-            let order = Order { verb: Verb::Watch, resources: resources.clone(), shared, again: false };
-            let Outcome::Held(Armed { changed, expires }) = self.reply(order).await? else { return Ok(()) };
-            let left = expires.saturating_duration_since(self.node.runtime.now());
-            match select(changed, self.node.runtime.sleep(left)).await {
-                Either::Left((Err(_), _)) => return Err(unreachable("connection reset")),
+            let command = Command { verb: Verb::Watch, resources: resources.clone(), shared, again: false };
+            let Outcome::Watching(WatchHandle { changed, expires }) = self.round_trip(command).await? else {
+                return Ok(());
+            };
+            let until_expiry = expires.saturating_duration_since(self.server.runtime.now());
+            match select(changed, self.server.runtime.sleep(until_expiry)).await {
+                Either::Left((Err(_), _)) => return Err(connection_error("connection reset")),
                 Either::Left((Ok(()), _)) if eager => {
-                    self.on_its_way_back().await;
+                    self.delay_reply().await;
                     return Ok(());
                 }
                 _ => {}
@@ -421,12 +438,13 @@ impl MemoryBackend {
         }
     }
 
-    async fn within<T>(
+    /// Awaits `request`, and returns a timeout error if it does not complete within `timeout`.
+    async fn with_timeout<T>(
         &self,
         timeout: Duration,
         request: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, BackendError> {
-        match select(pin!(request), self.node.runtime.sleep(timeout)).await {
+        match select(pin!(request), self.server.runtime.sleep(timeout)).await {
             Either::Left((outcome, _)) => outcome,
             Either::Right(_) => Err(BackendError::timed_out(timeout)),
         }
@@ -438,24 +456,27 @@ impl LockBackend for MemoryBackend {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Acquire(request.ttl, request.token.clone(), None);
         let Acquire { shared, again, .. } = request;
-        let order = Order { verb, resources: request.resources.clone(), shared, again };
-        let reply = self.within(request.timeout, self.reply(order)).await.map(AcquireReply::from_outcome)?;
-        Ok(reply.naming(request.names_holder))
+        let command = Command { verb, resources: request.resources.clone(), shared, again };
+        let reply = self
+            .with_timeout(request.timeout, self.round_trip(command))
+            .await
+            .map(AcquireReply::from_outcome)?;
+        Ok(reply.with_holder_if(request.names_holder))
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Extend(request.ttl, request.token.clone());
-        self.ask(verb, request.resources, request.shared, request.timeout).await
+        self.send(verb, request.resources, request.shared, request.timeout).await
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
         let verb = Verb::Release(request.token.clone());
-        self.ask(verb, request.resources, request.shared, request.timeout).await
+        self.send(verb, request.resources, request.shared, request.timeout).await
     }
 
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Replace(request.ttl, request.old.clone(), request.new.clone());
-        self.ask(verb, request.resources, request.shared, request.timeout).await
+        self.send(verb, request.resources, request.shared, request.timeout).await
     }
 
     fn can_shorten(&self) -> bool {
@@ -464,7 +485,7 @@ impl LockBackend for MemoryBackend {
 
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Shorten(request.ttl, request.token.clone());
-        self.ask(verb, request.resources, request.shared, request.timeout).await
+        self.send(verb, request.resources, request.shared, request.timeout).await
     }
 
     fn can_fence(&self) -> bool {
@@ -472,9 +493,10 @@ impl LockBackend for MemoryBackend {
     }
 
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
-        let counting = Counting { proposal: request.proposal, ttl: counter_ttl(request.counter_ttl) };
-        let verb = Verb::Acquire(request.ttl, request.token.clone(), Some(counting));
-        match self.ask(verb, request.resources, false, request.timeout).await? {
+        let counter_update =
+            CounterUpdate { proposal: request.proposal, ttl: counter_ttl(request.counter_ttl) };
+        let verb = Verb::Acquire(request.ttl, request.token.clone(), Some(counter_update));
+        match self.send(verb, request.resources, false, request.timeout).await? {
             FencedReply::HeldBy(_) if !request.names_holder => Ok(FencedReply::Refused),
             reply => Ok(reply),
         }
@@ -484,7 +506,7 @@ impl LockBackend for MemoryBackend {
         let Raise { resources, token, fence, ttl, timeout, .. } = request;
         let (token, counter_ttl) = (token.clone(), counter_ttl(request.counter_ttl));
         let verb = Verb::Raise { token, fence, ttl, counter_ttl };
-        self.ask(verb, resources, false, timeout).await
+        self.send(verb, resources, false, timeout).await
     }
 
     fn can_share(&self) -> bool {
@@ -493,7 +515,7 @@ impl LockBackend for MemoryBackend {
 
     async fn hold_back(&self, request: HoldBack<'_>) -> Result<(), BackendError> {
         let verb = Verb::HoldBack(request.ttl, request.owner.cloned());
-        self.ask(verb, request.resources, false, request.timeout).await
+        self.send(verb, request.resources, false, request.timeout).await
     }
 
     fn can_annotate(&self) -> bool {
@@ -501,17 +523,17 @@ impl LockBackend for MemoryBackend {
     }
 
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
-        let holder = if request.shared { SHARED } else { request.token.as_str() };
+        let holder = if request.shared { SHARED_MARKER } else { request.token.as_str() };
         let verb = Verb::Annotate(holder.to_owned(), request.note.map(ToOwned::to_owned));
-        self.ask(verb, request.resources, false, request.timeout).await
+        self.send(verb, request.resources, false, request.timeout).await
     }
 
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
-        self.ask(Verb::Inspect(request.notes), request.resources, false, request.timeout).await
+        self.send(Verb::Inspect(request.notes), request.resources, false, request.timeout).await
     }
 
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
-        self.within(request.timeout, self.until_free(&request)).await
+        self.with_timeout(request.timeout, self.until_free(&request)).await
     }
 
     fn name(&self) -> Option<&str> {
@@ -521,13 +543,13 @@ impl LockBackend for MemoryBackend {
     /// Returns this server's unique ID, with the settings of a primary that has no
     /// [`ServerRisk`](crate::node::ServerRisk).
     fn server(&self) -> Option<Arc<ServerInfo>> {
-        Some(self.node.info.clone())
+        Some(self.server.info.clone())
     }
 
     /// Returns the time since the last restart, or [`Duration::MAX`] if the server has never been restarted.
     fn uptime(&self) -> Result<Duration, BackendError> {
-        let now = self.node.runtime.now();
-        let started = self.node.state().started;
+        let now = self.server.runtime.now();
+        let started = self.server.state().started;
         Ok(started.map_or(Duration::MAX, |started| now.saturating_duration_since(started)))
     }
 }
@@ -538,11 +560,12 @@ impl fmt::Debug for MemoryBackend {
     }
 }
 
-trait Answerable {
+/// Converts the server's generic `Outcome` into the reply type of a particular `LockBackend` method.
+trait FromOutcome {
     fn from_outcome(outcome: Outcome) -> Self;
 }
 
-impl Answerable for AcquireReply {
+impl FromOutcome for AcquireReply {
     fn from_outcome(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Yes => Self::Granted,
@@ -552,7 +575,7 @@ impl Answerable for AcquireReply {
     }
 }
 
-impl Answerable for FencedReply {
+impl FromOutcome for FencedReply {
     fn from_outcome(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Counted(counter) => Self::Granted { counter },
@@ -562,7 +585,7 @@ impl Answerable for FencedReply {
     }
 }
 
-impl Answerable for ReleaseReply {
+impl FromOutcome for ReleaseReply {
     fn from_outcome(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Yes => Self::Removed,
@@ -571,11 +594,11 @@ impl Answerable for ReleaseReply {
     }
 }
 
-impl Answerable for () {
+impl FromOutcome for () {
     fn from_outcome(_: Outcome) -> Self {}
 }
 
-impl Answerable for Vec<KeyState> {
+impl FromOutcome for Vec<KeyState> {
     fn from_outcome(outcome: Outcome) -> Self {
         match outcome {
             Outcome::Keys(keys) => keys,
@@ -590,13 +613,13 @@ mod tests {
     use crate::runtime::tests::IdleRuntime;
 
     #[test]
-    fn a_node_in_an_arc_has_its_name() {
+    fn backend_wrapped_in_arc_keeps_its_name() {
         let node = MemoryBackend::new(Arc::new(IdleRuntime::default())).with_name("a");
         assert_eq!(LockBackend::name(&Arc::new(node)), Some("a"));
     }
 
     #[test]
-    fn endless_durations_are_capped() {
+    fn huge_ttl_and_request_delay_do_not_overflow() {
         let node = MemoryBackend::new(IdleRuntime::default());
         node.set("x", "value", Duration::MAX);
         assert_eq!(node.get("x").as_deref(), Some("value"));

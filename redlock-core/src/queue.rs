@@ -1,10 +1,14 @@
-//! The queue of a process: which of the calls that want the same names goes to the nodes next.
+//! The FIFO wait queues of a lock manager, which keep its concurrent calls from competing with each other on
+//! the nodes.
 //!
-//! Each set of names has a line, and the first call in it makes attempts. So does another one when nobody has
-//! tried for as long as it waits itself. Calls for other sets of names meet at the nodes.
+//! Each set of resource names has its own queue, in which every call is represented by a [`Ticket`]. Normally
+//! only the first call makes attempts, and the next call gets its *turn* (it is woken to make an attempt)
+//! when the first call gives up or releases the lock. A call further back makes an attempt out of turn only
+//! if no call has tried for longer than its own retry delay. The queues only decide the order of attempts:
+//! mutual exclusion always comes from the nodes.
 //!
-//! Readers, and calls that need only one of the names, have separate lines. Several of them can hold a lock
-//! at the same time, so they pass the turn on before their attempt and not after their release.
+//! Readers and `lock_any` calls have separate queues. Several of those calls can hold a lock at the same
+//! time, so they pass the turn on before their attempt instead of after their release.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,103 +25,124 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{error::LostRound, resources::Resources, rules::backoff::Rivals};
+use crate::{error::FailedRound, resources::Resources, rules::backoff::Contention};
 
 pub(crate) mod reservations;
 
-/// The lines of a lock manager.
+/// All wait queues of one lock manager.
 #[derive(Default)]
 pub(crate) struct Waiters {
-    lines: Mutex<Lines>,
-    tickets: AtomicU64,
+    queues: Mutex<QueueTable>,
+    /// The number of the next ticket. Numbers increase, so they record the order in which calls arrived.
+    next_ticket: AtomicU64,
     hasher: RandomState,
 }
 
+/// The wait queues, indexed by the `queue_key` of their tickets.
 #[derive(Default)]
-struct Lines {
-    by_hash: HashMap<u64, Line>,
-    /// An idle line stays for a call that comes back, until there are more lines than this.
-    most: usize,
+struct QueueTable {
+    by_key: HashMap<u64, WaitQueue>,
+    /// The number of queues above which idle queues are removed. Until then an idle queue is kept, so that
+    /// the next call for the same names can use its backoff state.
+    prune_above: usize,
 }
 
+/// The calls that want the same set of names, and what their attempts have found out so far.
 #[derive(Default)]
-struct Line {
-    /// The ticket that the others wait for, and what its owner does.
-    busy: Option<(u64, Stage)>,
-    /// When they stop waiting for it. Without a time, its [`GRACE`] begins when one of them looks.
-    until: Option<Instant>,
-    /// The calls that wait, in the order of their tickets: since when, and their wakers.
-    places: BTreeMap<u64, (Instant, Option<Waker>)>,
-    /// When one of them last tried.
-    tried: Option<Instant>,
-    /// How long the last attempt took. Calls that have made no attempt yet reserve this much time for their
-    /// last one.
+struct WaitQueue {
+    /// The number of the *active* ticket, which all other calls in the queue wait for, and what that ticket's
+    /// call is doing.
+    active: Option<(u64, Stage)>,
+    /// The time at which the other calls stop waiting for the active ticket. If this is `None`, the next
+    /// waiter that checks the queue sets it to [`GRACE`] from then.
+    active_until: Option<Instant>,
+    /// The waiting calls by ticket number, each with the time at which it joined and the waker of its task.
+    waiting: BTreeMap<u64, (Instant, Option<Waker>)>,
+    /// When a call in this queue last made an attempt.
+    last_attempt: Option<Instant>,
+    /// How long the last attempt took. A waiter with a deadline uses this to estimate how early it must start
+    /// its final attempt.
     attempt_time: Option<Duration>,
-    /// What the last attempt found.
+    /// Whether the last attempt found the lock held.
     finding: Finding,
-    /// When a call that ran out of time in this line last made its final attempt.
+    /// When a waiter last made a final attempt out of turn, because it had run out of time or retries.
     final_attempt: Option<Instant>,
-    /// In a line of readers, roughly how many attempts are in flight.
+    /// The approximate number of attempts in flight. Only queues of readers use this.
     readers_in_flight: u32,
-    /// In a line for any one of the names, the names that the last inspection found free and no call has
-    /// tried yet.
+    /// The names that were free when a call last read their state from the nodes, and that no call has tried
+    /// since. Only queues of `lock_any` calls use this.
     free_names: Vec<Resources>,
     /// The calls to wake once the mutex has been released.
     to_wake: Vec<Waker>,
-    rivals: Rivals,
+    /// What earlier calls have learned about other processes that want these names. It determines how long
+    /// the next call backs off.
+    contention: Contention,
 }
 
-/// What the last attempt in a line found out about the lock.
+/// What the last attempt in a queue found out about the lock. A waiter that runs out of time can report this
+/// as its own error, without sending a request.
 #[derive(Default)]
 pub(crate) enum Finding {
+    /// No attempt has finished yet, or the last attempt could not tell whether the lock is held.
     #[default]
     Unknown,
-    /// The lock is held, but there are no replies to show for it. For example, a call in this line has
-    /// acquired it.
+    /// The lock is held, but there are no node replies to put in an error. This is the case when a call in
+    /// this queue has acquired the lock, for example.
     Held,
     /// The nodes refused this attempt, because another client holds the lock.
-    Refused(Box<LostRound>),
+    Refused(Box<FailedRound>),
 }
 
 impl Finding {
-    fn as_refusal(&self) -> Option<LostRound> {
+    /// Returns the failure to report to a waiter, or `None` if the lock is not known to be held.
+    fn as_refusal(&self) -> Option<FailedRound> {
         match self {
             Self::Unknown => None,
-            Self::Held => Some(LostRound::behind_others()),
-            Self::Refused(round) => Some(LostRound::clone(round)),
+            Self::Held => Some(FailedRound::known_to_be_held()),
+            Self::Refused(round) => Some(FailedRound::clone(round)),
         }
     }
 }
 
+/// What the call with the active ticket is doing while the other calls wait for it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// The call has been woken for its turn.
+    /// The call has been given its turn, but has not started its attempt yet.
     Turn,
-    Round,
-    Lock,
-    /// The release has not been answered yet.
-    Release,
+    /// The call has an attempt in flight.
+    Attempting,
+    /// The call holds the lock.
+    Holding,
+    /// The call has sent its release, and the nodes have not replied yet.
+    Releasing,
 }
 
-/// What a call sees of its line.
+/// A call's position in its queue, which tells the call whether to make an attempt or to wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum View {
-    /// Its turn has come.
+pub(crate) enum Position {
+    /// The call must make an attempt now.
     Turn,
-    /// It is still the first.
+    /// No call is ahead. The call waits for a release notification or for the end of its retry delay.
     First,
-    /// Others come first, until then at most.
+    /// The call must wait for other calls, and check its position again at the given time at the latest.
     Behind(Instant),
 }
 
 impl Waiters {
-    /// A ticket for these names, which stands in no line yet. Calls for a lock with a fencing token have a
-    /// line of their own, as they may need more nodes than others.
+    /// Creates a ticket for a call that wants `resources`. The ticket has not joined its queue yet.
+    ///
+    /// Calls that want a fencing token have a separate queue, because they may need a larger quorum than
+    /// other calls.
     pub(crate) fn ticket(self: &Arc<Self>, resources: &Resources, fenced: bool) -> Ticket {
-        let number = self.tickets.fetch_add(1, Ordering::Relaxed);
-        // A sum is the same for the names in any order.
+        let number = self.next_ticket.fetch_add(1, Ordering::Relaxed);
+        // Add the hashes, so that the same names in a different order select the same queue.
         let names = resources.iter().map(|name| self.hasher.hash_one(name)).fold(0, u64::wrapping_add);
-        Ticket { waiters: self.clone(), number, line: names << 3 | u64::from(fenced), queued: false }
+        Ticket {
+            waiters: self.clone(),
+            number,
+            queue_key: names << KIND_BITS | u64::from(fenced),
+            queued: false,
+        }
     }
 
     /// Returns whether a call of this lock manager holds the exclusive lock on exactly these names.
@@ -125,72 +150,75 @@ impl Waiters {
         self.ticket(resources, false).is_held(now)
     }
 
-    fn lines(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queues(&self) -> MutexGuard<'_, QueueTable> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl fmt::Debug for Waiters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let resources = self.lines().by_hash.values().filter(|line| !line.is_idle()).count();
-        let waiting: usize = self.lines().by_hash.values().map(|line| line.places.len()).sum();
+        let resources = self.queues().by_key.values().filter(|queue| !queue.is_idle()).count();
+        let waiting: usize = self.queues().by_key.values().map(|queue| queue.waiting.len()).sum();
         f.debug_struct("Waiters").field("resources", &resources).field("waiting", &waiting).finish()
     }
 }
 
-impl Line {
+impl WaitQueue {
     fn is_idle(&self) -> bool {
-        self.busy.is_none() && self.places.is_empty()
+        self.active.is_none() && self.waiting.is_empty()
     }
 
+    /// Returns the stage of `ticket`, or `None` if it is not the active ticket.
     fn stage_of(&self, ticket: u64) -> Option<Stage> {
-        self.busy.filter(|(busy, _)| *busy == ticket).map(|(_, stage)| stage)
+        self.active.filter(|(active, _)| *active == ticket).map(|(_, stage)| stage)
     }
 
+    /// Returns the ticket number of the oldest waiting call.
     fn first(&self) -> Option<u64> {
-        self.places.keys().next().copied()
+        self.waiting.keys().next().copied()
     }
 
-    /// Gives a call its place, unless it has one, and returns since when it waits.
-    fn place(&mut self, ticket: u64, now: Instant) -> Instant {
-        self.places.entry(ticket).or_insert((now, None)).0
+    /// Adds a call to the waiters unless it is already waiting, and returns the time at which it joined.
+    fn enqueue(&mut self, ticket: u64, now: Instant) -> Instant {
+        self.waiting.entry(ticket).or_insert((now, None)).0
     }
 
-    /// Takes a call or its lock out. If it came first, the next call has its turn.
+    /// Removes a ticket from the queue. If the other calls were waiting for that ticket, the oldest of them
+    /// gets the turn.
     fn leave(&mut self, ticket: u64) {
-        let was_busy = self.busy.take_if(|(busy, _)| *busy == ticket).is_some();
+        let was_active = self.active.take_if(|(active, _)| *active == ticket).is_some();
         let was_first = self.first() == Some(ticket);
-        self.places.remove(&ticket);
-        if (was_busy || was_first) && self.busy.is_none() {
-            (self.busy, self.until) = (self.first().map(|first| (first, Stage::Turn)), None);
+        self.waiting.remove(&ticket);
+        if (was_active || was_first) && self.active.is_none() {
+            (self.active, self.active_until) = (self.first().map(|first| (first, Stage::Turn)), None);
         }
     }
 
     /// Brings the queue up to date for a call that has no attempt in flight, and returns the call's position.
     ///
-    /// If the result is [`View::Turn`], the call has used up its turn and must make an attempt.
-    fn advance(&mut self, ticket: u64, now: Instant, pace: Duration) -> View {
+    /// If the result is [`Position::Turn`], the call has used up its turn and must make an attempt.
+    fn advance(&mut self, ticket: u64, now: Instant, retry_interval: Duration) -> Position {
         // A call that was removed as stalled returns to its position here.
-        let joined = self.place(ticket, now);
+        let joined = self.enqueue(ticket, now);
         self.skip_stalled_waiters(ticket, joined, now);
         self.end_attempt(ticket, now);
-        let position = self.position(ticket, joined, now, pace);
-        if position == View::Turn {
+        let position = self.position(ticket, joined, now, retry_interval);
+        if position == Position::Turn {
             self.begin_attempt(now);
         }
         position
     }
 
-    /// Stops waiting for another call whose deadline has passed, because its lock has expired or it is no longer
-    /// being polled.
+    /// Stops waiting for another call's active ticket once `active_until` has passed. That happens when the
+    /// other call's lock has expired, or when its future is no longer being polled.
     fn skip_stalled_waiters(&mut self, ticket: u64, joined: Instant, now: Instant) {
-        while let Some((other, stage)) = self.busy.filter(|(busy, _)| *busy != ticket)
-            && now >= *self.until.get_or_insert(now + GRACE)
+        while let Some((other, stage)) = self.active.filter(|(active, _)| *active != ticket)
+            && now >= *self.active_until.get_or_insert(now + GRACE)
         {
             if stage == Stage::Turn {
                 self.drop_stalled_calls(ticket, joined);
             } else {
-                self.places.remove(&other);
+                self.waiting.remove(&other);
                 self.leave(other);
             }
         }
@@ -198,68 +226,79 @@ impl Line {
 
     /// Unblocks the queue if it was waiting for the attempt of this call, which has now failed.
     fn end_attempt(&mut self, ticket: u64, now: Instant) {
-        let has_ended = self.busy.take_if(|(busy, stage)| *busy == ticket && *stage != Stage::Turn).is_some();
+        let has_ended =
+            self.active.take_if(|(active, stage)| *active == ticket && *stage != Stage::Turn).is_some();
         if has_ended && self.first() != Some(ticket) {
             // An earlier call has returned to the queue during the attempt, and is waiting for it to end.
-            (self.busy, self.until) = (self.first().map(|first| (first, Stage::Turn)), Some(now + GRACE));
+            (self.active, self.active_until) =
+                (self.first().map(|first| (first, Stage::Turn)), Some(now + GRACE));
         }
     }
 
     /// Returns the position of a call that joined the queue at `joined`, without changing the queue.
-    fn position(&self, ticket: u64, joined: Instant, now: Instant, pace: Duration) -> View {
-        match self.busy {
-            Some((busy, _)) if busy == ticket => View::Turn,
-            Some(_) => View::Behind(self.until.unwrap_or(now + GRACE)),
-            None if self.first() == Some(ticket) => View::First,
+    fn position(&self, ticket: u64, joined: Instant, now: Instant, retry_interval: Duration) -> Position {
+        match self.active {
+            Some((active, _)) if active == ticket => Position::Turn,
+            Some(_) => Position::Behind(self.active_until.unwrap_or(now + GRACE)),
+            None if self.first() == Some(ticket) => Position::First,
             None => {
-                // The first call may have a much longer retry delay than this call. If no call has made an
-                // attempt within this call's `pace`, this call makes one out of turn.
-                let tried = self.tried.filter(|tried| *tried > joined);
-                let due = tried.map_or(joined + pace, |tried| tried + 2 * pace);
-                if now < due { View::Behind(due) } else { View::Turn }
+                // The first call may have a much longer retry delay than this call. This call therefore makes
+                // an attempt out of turn if no call has tried for too long: one `retry_interval` since it
+                // joined, or two intervals since the last attempt.
+                let last_attempt = self.last_attempt.filter(|last| *last > joined);
+                let due = last_attempt.map_or(joined + retry_interval, |last| last + 2 * retry_interval);
+                if now < due { Position::Behind(due) } else { Position::Turn }
             }
         }
     }
 
-    /// Uses up a call's turn. An attempt out of turn is recorded at once, so that other waiters do not follow.
+    /// Uses up a call's turn. An attempt out of turn is recorded as soon as it starts, so that the other
+    /// waiters do not all make such an attempt too.
     fn begin_attempt(&mut self, now: Instant) {
-        let had_turn = self.busy.take().is_some();
+        let had_turn = self.active.take().is_some();
         if !had_turn {
-            self.tried = Some(now);
+            self.last_attempt = Some(now);
         }
     }
 
-    /// Gives the turn to `ticket` and removes all other calls, after a call has ignored its turn because it is not
-    /// being polled.
+    /// Gives the turn to `ticket` and removes all other waiters. This is the recovery after a call has missed
+    /// its turn because its future is not being polled.
     ///
-    /// Many other calls may be stalled too, and waiting for each of them would take [`GRACE`] each time. The
-    /// removed calls are woken, and those that are still polled return to their previous positions.
+    /// Many other calls may be stalled too, and offering the turn to each of them would cost [`GRACE`] every
+    /// time. The removed calls are woken, and the calls that are still being polled return to their previous
+    /// positions.
     fn drop_stalled_calls(&mut self, ticket: u64, joined: Instant) {
-        self.places.remove(&ticket);
-        self.to_wake.extend(mem::take(&mut self.places).into_values().filter_map(|(_, waker)| waker));
-        self.place(ticket, joined);
-        self.busy = Some((ticket, Stage::Turn));
+        self.waiting.remove(&ticket);
+        self.to_wake.extend(mem::take(&mut self.waiting).into_values().filter_map(|(_, waker)| waker));
+        self.enqueue(ticket, joined);
+        self.active = Some((ticket, Stage::Turn));
     }
 }
 
-/// A place in a line, or the lock that others there wait for. Dropping it passes the turn on.
+/// A call's place in a wait queue.
+///
+/// After the call has acquired an exclusive lock, the lock keeps the ticket, so that the other calls wait
+/// until the lock is released. Dropping the ticket leaves the queue and passes the turn to the next call.
 pub(crate) struct Ticket {
     waiters: Arc<Waiters>,
+    /// The call's rank in the order of arrival. Lower numbers go first.
     number: u64,
-    line: u64,
+    /// The key of the call's queue: a hash of the names, followed by [`KIND_BITS`] flag bits.
+    queue_key: u64,
+    /// Whether the ticket has joined its queue. If it has not, most methods do nothing.
     queued: bool,
 }
 
 impl Ticket {
-    /// Moves a new ticket to the line of the readers of its names.
+    /// Assigns a new ticket to the queue of calls that want a shared lock on its names.
     pub(crate) fn for_reader(mut self) -> Self {
-        self.line |= READERS;
+        self.queue_key |= READERS;
         self
     }
 
-    /// Moves a new ticket to the line of the calls that need any one of its names.
+    /// Assigns a new ticket to the queue of `lock_any` calls, which need only one of its names.
     pub(crate) fn for_any_name(mut self) -> Self {
-        self.line |= ANY_NAME;
+        self.queue_key |= ANY_NAME;
         self
     }
 
@@ -267,218 +306,262 @@ impl Ticket {
         self.queued
     }
 
-    /// Leaves the line and passes the turn on. If the call joins again, it returns to its previous position.
+    /// Leaves the queue and passes the turn on. The ticket keeps its number, so the call returns to its
+    /// previous position if it joins again.
     pub(crate) fn step_aside(&mut self) {
         drop(self.take());
     }
 
-    /// Joins the line, and returns whether anybody is ahead. If not, its round begins, and has this timeout.
+    /// Joins the queue, and returns whether the call has to wait for other calls.
+    ///
+    /// If the queue was idle, the call must start its attempt now. Later calls wait for that attempt for at
+    /// most `timeout` plus [`GRACE`].
     pub(crate) fn join(&mut self, now: Instant, timeout: Duration) -> bool {
         self.queued = true;
-        self.with(|line| {
-            let is_behind = !line.is_idle();
+        self.with_queue(|queue| {
+            let is_behind = !queue.is_idle();
             if is_behind {
-                line.place(self.number, now);
+                queue.enqueue(self.number, now);
             } else {
-                line.finding = Finding::Unknown;
-                (line.busy, line.until) = (Some((self.number, Stage::Round)), Some(now + timeout + GRACE));
+                queue.finding = Finding::Unknown;
+                (queue.active, queue.active_until) =
+                    (Some((self.number, Stage::Attempting)), Some(now + timeout + GRACE));
             }
             is_behind
         })
     }
 
-    /// Joins the line if only the answer to a release is ahead, and returns whether it has.
-    pub(crate) fn follow_release(&mut self, now: Instant) -> bool {
-        let is_released =
-            |line: &Line| matches!(line.busy, Some((_, Stage::Release))) && line.places.is_empty();
-        self.queued = self.with(|line| is_released(line).then(|| line.place(self.number, now))).is_some();
+    /// Joins the queue only if no call is waiting and the previous holder's release is still in flight.
+    /// Returns whether the ticket joined.
+    pub(crate) fn join_behind_release(&mut self, now: Instant) -> bool {
+        let only_release_ahead = |queue: &WaitQueue| {
+            matches!(queue.active, Some((_, Stage::Releasing))) && queue.waiting.is_empty()
+        };
+        self.queued = self
+            .with_queue(|queue| only_release_ahead(queue).then(|| queue.enqueue(self.number, now)))
+            .is_some();
         self.queued
     }
 
-    /// Brings the queue up to date, and returns the position of this call, which must have no attempt in flight.
-    /// `pace` is the longest time that the call wants to wait between two attempts.
-    pub(crate) fn advance(&self, now: Instant, pace: Duration) -> View {
-        self.if_queued(|line| line.advance(self.number, now, pace)).unwrap_or(View::First)
+    /// Brings the queue up to date, and returns the position of this call, which must have no attempt in
+    /// flight. `retry_interval` is the longest time that the call wants to wait between two attempts.
+    pub(crate) fn advance(&self, now: Instant, retry_interval: Duration) -> Position {
+        self.if_queued(|queue| queue.advance(self.number, now, retry_interval)).unwrap_or(Position::First)
     }
 
-    /// Completes when the call has its turn, or was passed over. Outside of the line, it never does.
-    pub(crate) async fn turn(&self) {
-        let poll = |line: &mut Line, waker: &Waker| {
-            let has_turn = line.stage_of(self.number) == Some(Stage::Turn);
-            let Some(place) = line.places.get_mut(&self.number).filter(|_| !has_turn) else {
+    /// Waits until the call gets its turn, or until another call removes it from the queue as stalled. Never
+    /// completes if the ticket has not joined the queue.
+    pub(crate) async fn wait_for_turn(&self) {
+        let poll = |queue: &mut WaitQueue, waker: &Waker| {
+            let has_turn = queue.stage_of(self.number) == Some(Stage::Turn);
+            let Some(entry) = queue.waiting.get_mut(&self.number).filter(|_| !has_turn) else {
                 return Poll::Ready(());
             };
-            place.1 = Some(waker.clone());
+            entry.1 = Some(waker.clone());
             Poll::Pending
         };
-        poll_fn(|cx| self.if_queued(|line| poll(line, cx.waker())).unwrap_or(Poll::Pending)).await;
+        poll_fn(|cx| self.if_queued(|queue| poll(queue, cx.waker())).unwrap_or(Poll::Pending)).await;
     }
 
-    /// The owner has a round under way, or its lock, until then at most.
-    pub(crate) fn stay(&self, until: Instant) {
-        self.if_queued(|line| {
-            // The first call goes on listening to the nodes while one behind it has a round.
-            if line.first() == Some(self.number) {
-                line.busy.get_or_insert((self.number, Stage::Round));
+    /// Makes the other calls wait for this ticket until `until` at the latest. A call uses this when it
+    /// starts an attempt, and a holder uses it after extending its lock.
+    pub(crate) fn block_others_until(&self, until: Instant) {
+        self.if_queued(|queue| {
+            // An attempt out of turn does not become active, so that the first call keeps listening for
+            // release notifications during that attempt.
+            if queue.first() == Some(self.number) {
+                queue.active.get_or_insert((self.number, Stage::Attempting));
             }
-            if line.stage_of(self.number).is_some() {
-                line.until = Some(until);
+            if queue.stage_of(self.number).is_some() {
+                queue.active_until = Some(until);
             }
         });
     }
 
-    /// Records that the owner was refused after an attempt that `took` this long, so the calls behind it need
-    /// not try.
-    pub(crate) fn tried(&self, now: Instant, took: Duration) {
-        self.if_queued(|line| (line.tried, line.attempt_time) = (Some(now), Some(took)));
+    /// Records that the nodes refused this call's attempt, which lasted for `took`. The waiters would be
+    /// refused too, so this postpones their attempts out of turn.
+    pub(crate) fn record_refusal(&self, now: Instant, took: Duration) {
+        self.if_queued(|queue| (queue.last_attempt, queue.attempt_time) = (Some(now), Some(took)));
     }
 
+    /// Returns how long the last attempt by any call in this queue took.
     pub(crate) fn attempt_time(&self) -> Option<Duration> {
-        self.if_queued(|line| line.attempt_time).flatten()
+        self.if_queued(|queue| queue.attempt_time).flatten()
     }
 
+    /// Shares the result of this call's attempt with the other calls in the queue.
     pub(crate) fn set_finding(&self, finding: Finding) {
-        self.if_queued(|line| line.finding = finding);
+        self.if_queued(|queue| queue.finding = finding);
     }
 
-    /// Returns the last refusal in this line, if the lock was held when it was last tried.
-    pub(crate) fn known_refusal(&self) -> Option<LostRound> {
-        self.if_queued(|line| line.finding.as_refusal()).flatten()
+    /// Returns the failure of the last attempt in this queue, if that attempt found the lock held.
+    pub(crate) fn known_refusal(&self) -> Option<FailedRound> {
+        self.if_queued(|queue| queue.finding.as_refusal()).flatten()
     }
 
-    /// Decides whether a call that has run out of time behind other calls makes a final attempt.
+    /// Decides whether a waiter that has run out of time makes a final attempt. Returns `None` if it should,
+    /// and otherwise the refusal to report instead.
     ///
-    /// Thousands of calls can time out together, and their attempts would overload the nodes. If the lock is
-    /// known to be held, at most one call per `interval` makes an attempt. The other calls get the known
-    /// refusal from this method.
-    pub(crate) fn instead_of_final_attempt(&self, now: Instant, interval: Duration) -> Option<LostRound> {
-        self.if_queued(|line| {
-            // An attempt from before this call began says nothing about the time that it has waited.
-            let joined = line.place(self.number, now);
-            if line
+    /// Thousands of calls can time out together, and their final attempts would overload the nodes. While the
+    /// lock is known to be held, only one of those calls per `interval` makes an attempt.
+    pub(crate) fn instead_of_final_attempt(&self, now: Instant, interval: Duration) -> Option<FailedRound> {
+        self.if_queued(|queue| {
+            // Reuse only a final attempt that was made after this call joined. The lock may have been
+            // released since an older attempt.
+            let joined = queue.enqueue(self.number, now);
+            if queue
                 .final_attempt
                 .is_some_and(|last| joined < last && now.saturating_duration_since(last) < interval)
             {
-                return line.finding.as_refusal();
+                return queue.finding.as_refusal();
             }
-            line.final_attempt = Some(now);
+            queue.final_attempt = Some(now);
             None
         })
         .flatten()
     }
 
-    /// Lets the next reader start at once, unless this reader completes a batch or the last reader was
-    /// refused. In that case, this reader keeps the turn, and the others wait for the result of its attempt.
+    /// Records that a reader starts its attempt, and normally lets the next reader start at once.
+    ///
+    /// This reader keeps the turn instead if [`READER_BATCH`] attempts are now in flight, or if the previous
+    /// reader was refused. The other readers then wait for the result of its attempt.
     pub(crate) fn begin_reading(&mut self) {
-        let has_room = self.if_queued(|line| {
-            line.readers_in_flight = READER_BATCH.min(line.readers_in_flight + 1);
-            line.readers_in_flight < READER_BATCH
+        let has_room = self.if_queued(|queue| {
+            queue.readers_in_flight = READER_BATCH.min(queue.readers_in_flight + 1);
+            queue.readers_in_flight < READER_BATCH
         });
         if has_room == Some(true) {
             self.step_aside();
         }
     }
 
-    /// Records that a reader has acquired its lock. If it had kept the turn, the next batch starts.
+    /// Records that a reader has acquired its lock. If the reader had kept the turn, the next batch of
+    /// readers starts.
     pub(crate) fn reader_admitted(&mut self) {
-        // The nodes reply in order, so all attempts before that of the last reader in a batch have ended too.
+        // A reader that is still queued was the last of its batch. Nodes reply in order, so the earlier
+        // attempts of the batch have ended too.
         let ended = if self.queued { READER_BATCH } else { 1 };
-        self.with(|line| line.readers_in_flight = line.readers_in_flight.saturating_sub(ended));
+        self.with_queue(|queue| queue.readers_in_flight = queue.readers_in_flight.saturating_sub(ended));
         self.step_aside();
     }
 
-    /// Records that a reader's attempt has failed. The readers now wait in line, and only the first of them
-    /// retries.
+    /// Records that a reader's attempt has failed. The batch is marked as full, so the readers now wait in
+    /// the queue and only the first of them retries.
     pub(crate) fn reader_refused(&mut self, now: Instant, timeout: Duration) {
-        self.with(|line| line.readers_in_flight = READER_BATCH);
+        self.with_queue(|queue| queue.readers_in_flight = READER_BATCH);
         if !self.queued {
             self.join(now, timeout);
         }
     }
 
-    /// Reads or changes the names that were found free for the calls in this line.
+    /// Runs `change` on the list of free names that the `lock_any` calls in this queue share.
     pub(crate) fn free_names<T>(&self, change: impl FnOnce(&mut Vec<Resources>) -> T) -> T {
-        self.with(|line| change(&mut line.free_names))
+        self.with_queue(|queue| change(&mut queue.free_names))
     }
 
-    /// The owner has won the lock, so one that was held before has lapsed. Others wait for its end.
-    pub(crate) fn won(&mut self, now: Instant, until: Instant) {
+    /// Records that this call holds the lock, so that the other calls wait until it is released or `until`
+    /// has passed.
+    ///
+    /// This ticket replaces any other active ticket. If that ticket belongs to an earlier holder, the earlier
+    /// lock must have expired.
+    pub(crate) fn mark_held(&mut self, now: Instant, until: Instant) {
         self.queued = true;
-        self.with(|line| {
-            // A call with a round under way comes before those that joined later.
-            if let Some((other, Stage::Round)) = line.busy.filter(|(busy, _)| *busy != self.number) {
-                line.place(other, now);
+        self.with_queue(|queue| {
+            // If another call has an attempt in flight, add it to the waiters, so that it stays ahead of the
+            // calls that arrived after it.
+            if let Some((other, Stage::Attempting)) =
+                queue.active.filter(|(active, _)| *active != self.number)
+            {
+                queue.enqueue(other, now);
             }
-            line.places.remove(&self.number);
-            (line.busy, line.until, line.tried) = (Some((self.number, Stage::Lock)), Some(until), Some(now));
-            line.finding = Finding::Held;
+            queue.waiting.remove(&self.number);
+            (queue.active, queue.active_until, queue.last_attempt) =
+                (Some((self.number, Stage::Holding)), Some(until), Some(now));
+            queue.finding = Finding::Held;
         });
     }
 
-    /// Runs a release, which its first poll sends. Calls that wait already follow right behind it. One that
-    /// comes later waits for the answer: otherwise, a loop would come before all other processes every time.
-    pub(crate) fn pass_on_behind<T>(self, release: impl Future<Output = T>) -> impl Future<Output = T> {
-        let is_last = self.if_queued(|line| {
-            let is_last = line.places.is_empty() && line.stage_of(self.number).is_some();
-            if is_last {
-                (line.busy, line.until) = (Some((self.number, Stage::Release)), None);
+    /// Wraps the future `release`, and passes the turn on while the release is running.
+    ///
+    /// If calls are already waiting, the next call gets its turn right after the first poll, which sends the
+    /// release. Its attempt then follows the release without waiting for the replies.
+    ///
+    /// If no call is waiting, the ticket stays active until the release completes, so a call that arrives
+    /// later has to wait for the replies. Otherwise, a task that locks in a loop would always be faster than
+    /// other processes, and would starve them.
+    pub(crate) fn release_and_pass_turn<T>(
+        self,
+        release: impl Future<Output = T>,
+    ) -> impl Future<Output = T> {
+        let has_no_waiters = self.if_queued(|queue| {
+            let has_no_waiters = queue.waiting.is_empty() && queue.stage_of(self.number).is_some();
+            if has_no_waiters {
+                (queue.active, queue.active_until) = (Some((self.number, Stage::Releasing)), None);
             }
-            is_last
+            has_no_waiters
         });
         async move {
             let (mut ticket, mut release) = (Some(self), pin!(release));
             poll_fn(|cx| {
                 let released = release.as_mut().poll(cx);
-                ticket.take_if(|_| is_last != Some(true));
+                ticket.take_if(|_| has_no_waiters != Some(true));
                 released
             })
             .await
         }
     }
 
-    /// Whether a call of this lock manager has the lock on the names, fenced or not.
+    /// Returns whether a call of this lock manager holds the exclusive lock on this ticket's names, with or
+    /// without a fencing token.
     pub(crate) fn is_held(&self, now: Instant) -> bool {
-        let lines = self.waiters.lines();
-        let exclusive = self.line & !(READERS | ANY_NAME);
-        let mut both = [exclusive, exclusive ^ 1].into_iter().filter_map(|line| lines.by_hash.get(&line));
-        both.any(|line| matches!(line.busy, Some((_, Stage::Lock))) && line.until > Some(now))
+        let queues = self.waiters.queues();
+        let exclusive = self.queue_key & !(READERS | ANY_NAME);
+        let mut both = [exclusive, exclusive ^ FENCED].into_iter().filter_map(|key| queues.by_key.get(&key));
+        both.any(|queue| matches!(queue.active, Some((_, Stage::Holding))) && queue.active_until > Some(now))
     }
 
-    /// Records the backoff state and the attempt time of a call that has acquired its lock.
-    pub(crate) fn record_win(&self, rivals: Rivals, took: Duration) {
-        self.with(|line| (line.rivals, line.attempt_time) = (rivals, Some(took)));
+    /// Stores the backoff state and the attempt duration of a call that has acquired its lock, for use by
+    /// later calls.
+    pub(crate) fn record_acquisition(&self, contention: Contention, took: Duration) {
+        self.with_queue(|queue| (queue.contention, queue.attempt_time) = (contention, Some(took)));
     }
 
-    /// Reads or changes what the process knows of others that want the names.
-    pub(crate) fn rivals<T>(&self, change: impl FnOnce(&mut Rivals) -> T) -> T {
-        self.with(|line| change(&mut line.rivals))
+    /// Runs `change` on the queue's record of contention from other processes.
+    pub(crate) fn contention<T>(&self, change: impl FnOnce(&mut Contention) -> T) -> T {
+        self.with_queue(|queue| change(&mut queue.contention))
     }
 
-    /// Moves the place out. What is left stands in no line.
+    /// Moves this ticket's place in the queue into a new ticket. `self` keeps its number but is no longer
+    /// queued, so dropping it has no effect.
     pub(crate) fn take(&mut self) -> Self {
         Self { waiters: self.waiters.clone(), queued: mem::take(&mut self.queued), ..*self }
     }
 
-    fn if_queued<T>(&self, change: impl FnOnce(&mut Line) -> T) -> Option<T> {
-        self.queued.then(|| self.with(change))
+    /// Runs `change` on this ticket's queue, or returns `None` if the ticket has not joined the queue.
+    fn if_queued<T>(&self, change: impl FnOnce(&mut WaitQueue) -> T) -> Option<T> {
+        self.queued.then(|| self.with_queue(change))
     }
 
-    /// Reads or changes the line, and wakes the call whose turn it is.
-    fn with<T>(&self, change: impl FnOnce(&mut Line) -> T) -> T {
-        let mut lines = self.waiters.lines();
-        let Lines { by_hash, most } = &mut *lines;
-        if by_hash.len() > *most {
-            by_hash.retain(|hash, line| !line.is_idle() || *hash == self.line);
-            *most = 2 * by_hash.len() + IDLE_LINES;
-            by_hash.shrink_to(2 * *most);
+    /// Runs `change` on this ticket's queue, which is created if necessary. Afterwards, wakes the call that
+    /// has the turn and any calls that were removed as stalled.
+    fn with_queue<T>(&self, change: impl FnOnce(&mut WaitQueue) -> T) -> T {
+        let mut queues = self.waiters.queues();
+        let QueueTable { by_key, prune_above } = &mut *queues;
+        // Remove idle queues only after the table has doubled in size, so that the cost per call stays
+        // constant.
+        if by_key.len() > *prune_above {
+            by_key.retain(|key, queue| !queue.is_idle() || *key == self.queue_key);
+            *prune_above = 2 * by_key.len() + SPARE_QUEUES;
+            by_key.shrink_to(2 * *prune_above);
         }
-        let line = by_hash.entry(self.line).or_default();
-        let output = change(line);
-        let turn = line.busy.filter(|(_, stage)| *stage == Stage::Turn);
-        let waker = turn.and_then(|(next, _)| line.places.get_mut(&next)?.1.take());
-        let others = mem::take(&mut line.to_wake);
-        // A waker is foreign code.
-        drop(lines);
+        let queue = by_key.entry(self.queue_key).or_default();
+        let output = change(queue);
+        let turn = queue.active.filter(|(_, stage)| *stage == Stage::Turn);
+        let waker = turn.and_then(|(next, _)| queue.waiting.get_mut(&next)?.1.take());
+        let others = mem::take(&mut queue.to_wake);
+        // Release the mutex before waking, because a waker can run arbitrary code, which might use the queues
+        // again.
+        drop(queues);
         waker.into_iter().chain(others).for_each(Waker::wake);
         output
     }
@@ -486,19 +569,25 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.if_queued(|line| line.leave(self.number));
+        self.if_queued(|queue| queue.leave(self.number));
     }
 }
 
-/// How late the owner of a turn may be, for example because its runtime stands still.
+/// How late a call may be in using its turn or finishing its attempt before the other calls stop waiting for
+/// it. A call can be late because its async runtime is stalled, for example.
 pub(crate) const GRACE: Duration = Duration::from_millis(500);
-const IDLE_LINES: usize = 100;
+/// The number of extra queues that may accumulate before idle queues are removed.
+const SPARE_QUEUES: usize = 100;
 /// How many readers of the same names may have an attempt in flight. A server answers this many requests
 /// within a few milliseconds, so a batch stays far below the shortest node timeout.
 const READER_BATCH: u32 = 256;
-/// The bits that tell the lines for the same names apart. The lowest bit is set for locks with a fencing
-/// token.
+/// The number of low bits in a queue key that distinguish the queues for the same names.
+const KIND_BITS: u32 = 3;
+/// The key bit for calls that want a fencing token.
+const FENCED: u64 = 0b001;
+/// The key bit for calls that want a shared lock.
 const READERS: u64 = 0b010;
+/// The key bit for `lock_any` calls.
 const ANY_NAME: u64 = 0b100;
 
 #[cfg(test)]
@@ -510,21 +599,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_lines_do_not_pile_up_and_others_stay() {
+    fn idle_queues_are_pruned_but_held_locks_keep_their_queue() {
         let (waiters, now) = (Arc::<Waiters>::default(), Instant::now());
         let mut held = waiters.ticket(&"held".into(), false);
-        held.won(now, now + GRACE);
+        held.mark_held(now, now + GRACE);
         for name in 0..1_000 {
-            waiters.ticket(&name.to_string().into(), false).won(now, now + GRACE);
-            assert!(held.is_held(now) && waiters.lines().by_hash.len() < 2 * IDLE_LINES);
+            waiters.ticket(&name.to_string().into(), false).mark_held(now, now + GRACE);
+            assert!(held.is_held(now) && waiters.queues().by_key.len() < 2 * SPARE_QUEUES);
         }
     }
 
     proptest! {
-        /// Whatever calls do, in any order: the oldest that waits has its turn once the lock is gone, none is left
-        /// in the end, and nobody who has looked is woken without a reason, as it would look for ever.
+        /// Runs a random sequence of calls that join, give up, acquire, release and check their position.
+        /// Once all locks are released, each waiter must reach the front in FIFO order, and the queue must
+        /// end up idle. A call that has just checked its position must not be woken again immediately,
+        /// because it would spin.
         #[test]
-        fn no_order_of_events_leaves_a_line_without_a_turn(steps: Vec<(u8, u8)>) {
+        fn every_waiter_gets_its_turn_after_any_sequence_of_events(steps: Vec<(u8, u8)>) {
             let (waiters, now) = (Arc::<Waiters>::default(), Instant::now());
             let (mut waiting, mut held) = (Vec::new(), Vec::new());
             for (action, choice) in steps {
@@ -536,24 +627,24 @@ mod tests {
                     }
                     1 if !waiting.is_empty() => drop(choose(&mut waiting)),
                     2 if !held.is_empty() => drop(choose(&mut held)),
-                    // Somebody wins, at the turn or not.
+                    // A random waiter acquires the lock, even if it is not that waiter's turn.
                     3 if !waiting.is_empty() => {
                         held.push(choose(&mut waiting));
-                        held.last_mut().unwrap().won(now, now + 10 * GRACE);
+                        held.last_mut().unwrap().mark_held(now, now + 10 * GRACE);
                     }
                     4 if !waiting.is_empty() => {
                         let ticket = &waiting[usize::from(choice) % waiting.len()];
-                        let view = ticket.advance(now + Duration::from_millis(choice.into()), GRACE / 50);
-                        prop_assert!(ticket.turn().now_or_never().is_none(), "{view:?}");
+                        let position = ticket.advance(now + Duration::from_millis(choice.into()), GRACE / 50);
+                        prop_assert!(ticket.wait_for_turn().now_or_never().is_none(), "{position:?}");
                     }
                     _ => {}
                 }
             }
             drop(held);
             for ticket in waiting {
-                prop_assert!(matches!(ticket.advance(now, GRACE), View::Turn | View::First));
+                prop_assert!(matches!(ticket.advance(now, GRACE), Position::Turn | Position::First));
             }
-            prop_assert!(waiters.lines().by_hash.values().all(Line::is_idle));
+            prop_assert!(waiters.queues().by_key.values().all(WaitQueue::is_idle));
         }
     }
 }

@@ -1,17 +1,20 @@
-//! The lock manager.
+//! The public lock manager, [`Redlock`], which is the entry point of the library.
+//!
+//! Most of its methods only create a [`LockRequest`]. Awaiting that request runs the algorithm in the
+//! `acquire` module, or in the `lock_any` module if any one of several names is enough.
 
 use std::{fmt, future::Future, sync::Arc, time::Duration};
 
 use crate::{
     backend::note::Note,
-    error::{Error, LossCause, LostRound},
+    error::{Error, FailedRound, LossCause},
     lock::{Lock, LockParts, UnlockOutcome, hold::HoldLimits, lease::Lease},
     manager::Manager,
     redlock::{request::LockRequest, using::Using},
     resources::Resources,
     round::{claim::Claim, takeover::Takeover},
     rules::{drift::MAX_TTL, fence::MAX_FENCE, retry::RetryPolicy},
-    telemetry::{Call, Kind, Outcome},
+    telemetry::{Call, CallKind, Outcome},
     validation_error::InvalidRequest,
 };
 
@@ -67,7 +70,9 @@ pub(crate) mod using;
 #[derive(Clone)]
 pub struct Redlock {
     manager: Arc<Manager>,
+    /// The default retry policy, which each request copies and may override.
     retry: RetryPolicy,
+    /// The default note, which each request copies and may override.
     note: Option<Note>,
 }
 
@@ -143,7 +148,8 @@ impl Redlock {
         LockRequest::new(self.manager.clone(), self.retry.clone(), self.note.clone(), keys, ttl)
     }
 
-    /// The only place where names become keys: everything behind it has the keys.
+    /// Turns resource names into keys by adding the key prefix. This is the only place that adds the prefix,
+    /// so all code that is called from here works with complete keys.
     fn keys(&self, names: &Resources) -> Resources {
         let prefix = self.manager.nodes.settings().key_prefix.as_ref();
         prefix.map_or_else(|| names.clone(), |prefix| names.with_prefix(prefix))
@@ -223,7 +229,7 @@ impl Redlock {
     /// The request returns the same errors as [`lock`](Self::lock). Here, [`Error::Contended`] means that all
     /// of the names are held.
     pub fn lock_any(&self, resources: impl Into<Resources>, ttl: Duration) -> LockRequest {
-        self.lock(resources, ttl).one_of()
+        self.lock(resources, ttl).any()
     }
 
     /// Acquires a lock, runs the closure `routine` while extending the lock, and then releases the lock.
@@ -323,11 +329,12 @@ impl Redlock {
     pub async fn idle(&self) {
         let nodes = &self.manager.nodes;
         let start = nodes.now();
-        // A runtime that stands still may never end its requests.
-        while nodes.works_in_the_background()
+        // Limit the wait, because background work never finishes if the runtime that runs it is stalled.
+        while nodes.has_background_work()
             && nodes.now().saturating_duration_since(start) < nodes.settings().longest_wait()
         {
-            // A look costs next to nothing, and a signal would cost each request something.
+            // Poll instead of waiting for a signal. Checking the counter is almost free, whereas signalling
+            // would add a cost to every request.
             nodes.runtime().sleep(Duration::from_millis(1)).await;
         }
     }
@@ -450,9 +457,9 @@ impl Redlock {
         let resources = Resources::from(&parts.resources[..]);
         resources.validate()?;
         let ttl = nodes.ttl(parts.ttl)?;
-        let longest = nodes.ttl(parts.longest_ttl.max(parts.ttl))?;
+        let longest_ttl = nodes.ttl(parts.longest_ttl.max(parts.ttl))?;
         let hold = HoldLimits { min: parts.min_hold, max: parts.max_hold };
-        let least = hold.least_ttl(nodes.settings())?;
+        let min_hold_ttl = hold.shortest_ttl_for_min_hold(nodes.settings())?;
         if parts.shared {
             nodes.check_sharing()?;
         }
@@ -463,24 +470,24 @@ impl Redlock {
             }
         }
         let start = nodes.now();
-        let asked = ttl.max(nodes.drift().ttl_for(parts.remaining.min(MAX_TTL), longest));
-        if parts.max_hold.is_some_and(|left| nodes.ttl(left.min(asked.get())).is_err()) {
+        let key_ttl = ttl.max(nodes.drift().ttl_for(parts.remaining.min(MAX_TTL), longest_ttl));
+        if parts.max_hold.is_some_and(|left| nodes.ttl(left.min(key_ttl.get())).is_err()) {
             // Too little of the maximum hold remains for a valid lock.
-            return Err(LostRound::lapsed().into_loss(&resources, LossCause::MaxHold));
+            return Err(FailedRound::expired().into_loss(&resources, LossCause::MaxHold));
         }
-        let asked = least.map_or(asked, |least| least.max(asked));
-        let old = Claim::handed_over(resources, parts.token.clone(), longest, nodes.len());
+        let key_ttl = min_hold_ttl.map_or(key_ttl, |min_hold_ttl| min_hold_ttl.max(key_ttl));
+        let old = Claim::handed_over(resources, parts.token.clone(), longest_ttl, nodes.len());
         let old = old.sharing(parts.shared);
-        let takeover = Takeover::new(nodes, old, parts.fence, asked, self.note.clone());
+        let takeover = Takeover::new(nodes, old, parts.fence, key_ttl, self.note.clone());
         let claim = takeover.claim();
         let ticket = waiters.ticket(&claim.resources, parts.fence.is_some());
         let take_over = move || async move {
             let won = takeover.decide(start).await?;
-            Ok(Lock::new(nodes, won, ttl, &hold, ticket).annotated().await)
+            Ok(Lock::new(nodes, won, ttl, &hold, ticket).with_note_sent().await)
         };
         let (telemetry, clock) = (nodes.telemetry(), &**nodes.runtime());
-        let call = Call::begin(telemetry, Kind::Extend, clock, &claim.resources, Some(&claim.token));
-        call.watch(take_over, |_| Outcome::Extended).await
+        let call = Call::begin(telemetry, CallKind::Extend, clock, &claim.resources, Some(&claim.token));
+        call.instrument(take_over, |_| Outcome::Extended).await
     }
 }
 

@@ -1,4 +1,8 @@
-//! The names that one lock covers.
+//! Defines [`Resources`], the list of names that one lock covers.
+//!
+//! Most of this file consists of conversions, so that callers can pass one name or several in any common
+//! string or collection type. The conversions cannot fail. The lock manager validates the names later, before
+//! it sends a request.
 
 use std::{borrow::Cow, fmt, iter::Map, slice, sync::Arc};
 
@@ -70,12 +74,14 @@ impl Resources {
         self.0.iter().map(String::as_str)
     }
 
-    /// The keys of these names. An empty name stays empty, as it is invalid with a prefix, too.
+    /// Returns the keys for these names, by putting `prefix` before each name. An empty name stays empty, so
+    /// that `validate` still rejects it.
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
         let key = |name: &str| if name.is_empty() { String::new() } else { format!("{prefix}{name}") };
         self.iter().map(key).collect()
     }
 
+    /// Checks that there is at least one name, and that no name is empty or repeated.
     pub(crate) fn validate(&self) -> Result<(), InvalidRequest> {
         if self.0.is_empty() {
             return Err(InvalidRequest::NoResources);
@@ -106,11 +112,11 @@ impl fmt::Debug for Resources {
 /// `"a", "b", "c", "d" and 2 more`. Very long names are truncated.
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, name) in self.0.iter().take(SHOWN).enumerate() {
+        for (position, name) in self.0.iter().take(MAX_DISPLAYED_NAMES).enumerate() {
             let separator = if position == 0 { "" } else { ", " };
             write!(f, "{separator}{:?}", Excerpt(name))?;
         }
-        match self.0.len().saturating_sub(SHOWN) {
+        match self.0.len().saturating_sub(MAX_DISPLAYED_NAMES) {
             0 => Ok(()),
             more => write!(f, " and {more} more"),
         }
@@ -129,7 +135,8 @@ impl From<String> for Resources {
     }
 }
 
-/// A name in another of the standard library's types, and a reference to one, as iterators yield it.
+/// Implements `From` for types that contain a single name. The list includes references, because iterators
+/// over collections of names yield them.
 macro_rules! from_one_name {
     ($($Name:ty),*) => {$(
         impl From<$Name> for Resources {
@@ -187,14 +194,15 @@ impl<S: Into<String>> FromIterator<S> for Resources {
     }
 }
 
-const SHOWN: usize = 4;
+/// The number of names that `Display` prints before it summarizes the rest as "and N more".
+const MAX_DISPLAYED_NAMES: usize = 4;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_way_to_name_resources_keeps_their_order() {
+    fn conversions_from_collections_preserve_the_order_of_names() {
         let expected = ["b", "a"];
         for resources in [
             Resources::from(["b", "a"]),
@@ -210,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_may_have_any_type_of_text() {
+    fn all_standard_string_types_convert_into_resources() {
         let (string, shared, boxed) = ("b".to_owned(), Arc::<str>::from("b"), Box::<str>::from("b"));
         let cow = Cow::Borrowed("b");
         for resources in [
@@ -238,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn no_name_an_empty_name_and_a_duplicate_name_are_refused() {
+    fn validation_rejects_empty_list_empty_name_and_duplicates() {
         assert_eq!(Resources::from(Vec::<String>::new()).validate(), Err(InvalidRequest::NoResources));
         assert_eq!(Resources::from(["a", ""]).validate(), Err(InvalidRequest::EmptyResource));
         assert_eq!(
@@ -249,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_hides_neither_an_empty_name_nor_a_duplicate() {
+    fn invalid_names_are_still_rejected_with_a_key_prefix() {
         let keys = |names: &[&str]| Resources::from(names).with_prefix("p:");
         assert_eq!(keys(&["b", "p:a"]).as_slice(), ["p:b", "p:p:a"]);
         assert_eq!(keys(&[]).validate(), Err(InvalidRequest::NoResources));
@@ -259,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lists_are_shortened_for_people() {
+    fn display_quotes_names_and_shows_at_most_four() {
         assert_eq!(Resources::from("a\n").to_string(), r#""a\n""#);
         assert_eq!(Resources::from(["a", "b"]).to_string(), r#""a", "b""#);
         assert_eq!(

@@ -1,4 +1,9 @@
-//! Rounds: requests to all nodes, which the votes decide. This file has the one that acquires.
+//! Rounds. A round sends one request to all nodes at once, and counts their replies as votes to decide
+//! whether the request succeeded.
+//!
+//! This file contains the round that acquires a lock. It is built from a `Claim` (the attempt's keys and lock
+//! token), a `FanOut` (the requests in flight) and `Votes` (the replies so far). The submodules define these
+//! parts, the other kinds of round, and the cleanup of keys that a round leaves behind.
 
 use std::{
     num::NonZeroU64,
@@ -7,7 +12,7 @@ use std::{
 };
 
 use crate::{
-    error::{LostRound, reply::NodeReply},
+    error::{FailedRound, reply::NodeReply},
     round::{claim::Claim, fan_out::FanOut, fencing::Fence, nodes::Nodes, votes::Votes},
     rules::quorum::Patience,
     runtime::box_cold,
@@ -31,30 +36,34 @@ pub(crate) mod request;
 pub(crate) mod takeover;
 pub(crate) mod votes;
 
-/// A round that acquires. It exists before the first request, so any early end rolls it back: when it is
-/// dropped without a win, its keys are removed in the background.
+/// One attempt to acquire a lock.
+///
+/// The round is created before its first request is sent, so that its destructor can clean up after any
+/// cancellation. If the round is dropped before `accept` or `roll_back` is called, its keys are released in
+/// the background.
 #[derive(Debug)]
 pub(crate) struct AcquireRound {
     nodes: Arc<Nodes>,
     claim: Arc<Claim>,
     fan_out: FanOut,
     votes: Votes,
-    /// What operators know it as.
+    /// The name of the operation in events and metrics.
     verb: Verb,
     fence: Fence,
     bounds: Bounds,
-    settled: bool,
+    /// Whether `accept` or `roll_back` has been called, so that the destructor has nothing to clean up.
+    is_finished: bool,
 }
 
-/// The time that a round has.
+/// The time limits of one attempt, and the facts that decide how long a failing attempt waits for replies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// For the reply of each node.
+    /// How long each node may take to reply.
     pub(crate) timeout: Duration,
-    /// When its call has to end, if it is bounded.
-    pub(crate) give_up: Option<Instant>,
-    /// From when on no other round would follow, if there is such a time.
-    pub(crate) last_from: Option<Instant>,
+    /// The time at which the whole call must return, or `None` if the call has no time limit.
+    pub(crate) deadline: Option<Instant>,
+    /// The time from which a failed attempt is no longer retried, or `None` if a retry is always possible.
+    pub(crate) last_attempt_from: Option<Instant>,
     /// Whether the round follows a split vote. If it fails, it must find out whether another client has a
     /// majority.
     pub(crate) after_split_vote: bool,
@@ -63,7 +72,7 @@ pub(crate) struct Bounds {
 impl Bounds {
     /// Returns how long the round should wait for more replies if it is failing at `now`.
     fn patience(&self, now: Instant) -> Patience {
-        let is_last = self.last_from.is_some_and(|from| from <= now);
+        let is_last = self.last_attempt_from.is_some_and(|from| from <= now);
         match (self.after_split_vote, is_last) {
             (true, _) => Patience::AfterSplitVote { is_last },
             (false, true) => Patience::LastAttempt,
@@ -73,27 +82,31 @@ impl Bounds {
 }
 
 impl AcquireRound {
-    /// Sends nothing yet. One that is `fenced` is not won without a fencing token.
+    /// Prepares an attempt without sending any request yet. If `fenced` is set, the attempt succeeds only if
+    /// it also obtains a fencing token.
     pub(crate) fn new(nodes: &Arc<Nodes>, claim: Arc<Claim>, fenced: bool, bounds: Bounds) -> Self {
         let proposal = fenced.then(|| nodes.fence_proposal());
         let fan_out = nodes.acquire_all(&claim, proposal, bounds.timeout);
-        let votes = Votes::of_acquire(nodes, fenced);
+        let votes = Votes::for_acquire(nodes, fenced);
         let (verb, fence) = (Verb::Acquire, if fenced { Fence::Wanted } else { Fence::None });
-        Self { nodes: nodes.clone(), claim, fan_out, votes, verb, fence, bounds, settled: false }
+        Self { nodes: nodes.clone(), claim, fan_out, votes, verb, fence, bounds, is_finished: false }
     }
 
-    /// Keeps the keys of a round that is won. Returns `false` if nobody polled the round until its time was
-    /// up: then they are being removed.
+    /// Marks the lock as held after a quorum has granted it.
+    ///
+    /// Returns `false` if the round was abandoned because its caller stopped polling it. In that case the
+    /// keys are already being released, so the caller must not use the lock.
     fn keep(&self) -> bool {
-        self.claim.ledger.keep()
+        self.claim.ledger.mark_held()
     }
 
-    /// Runs to the end of the round, and returns whether it is won.
+    /// Runs the round, and returns whether it acquired the lock before `valid_until`.
     pub(crate) async fn has_majority_before(&mut self, valid_until: Instant) -> bool {
         let mut is_granted = self.is_granted(valid_until).await;
         if is_granted && self.fence == Fence::Wanted {
             box_cold(self.make_fence(valid_until)).await;
-            // When that has failed, the replies to the raise show why.
+            // If the counters had to be raised, `votes` now holds the replies to that request. Keep
+            // collecting them, so that a failure is reported with the right reason.
             is_granted = self.is_granted(valid_until).await && self.fence != Fence::Failed;
         }
         is_granted && self.keep()
@@ -105,53 +118,64 @@ impl AcquireRound {
         votes.collect(fan_out, Some(valid_until), || bounds.patience(nodes.now())).await
     }
 
-    /// Accepts a won round that began at `start`. Requests without a reply yet continue in the background.
-    pub(crate) fn accept(mut self, start: Instant, valid_until: Instant) -> WonRound {
-        self.settled = true;
-        self.nodes.telemetry().round(self.verb, &self.claim.token, None, self.votes.tally());
-        WonRound {
+    /// Turns a successful round that began at `start` into its result. Requests that are still in flight
+    /// continue in the background.
+    pub(crate) fn accept(mut self, start: Instant, valid_until: Instant) -> SuccessfulRound {
+        self.is_finished = true;
+        self.nodes.telemetry().round_decided(self.verb, &self.claim.token, None, self.votes.tally());
+        SuccessfulRound {
             claim: self.claim.clone(),
             start,
             valid_until,
-            took: self.votes.decided().map_or(Duration::ZERO, |at| at.saturating_duration_since(start)),
+            took: self.votes.decided_at().map_or(Duration::ZERO, |at| at.saturating_duration_since(start)),
             replies: self.votes.take_replies(),
-            fence: if let Fence::Won(fence) = self.fence { Some(fence) } else { None },
+            fence: if let Fence::Agreed(fence) = self.fence { Some(fence) } else { None },
         }
     }
 
-    /// Removes the keys of a lost round: on all nodes, behind the acquires that are still under way.
-    pub(crate) fn roll_back(mut self) -> (Rollback, LostRound) {
-        self.settled = true;
-        let was_left = self.claim.ledger.is_over();
+    /// Ends a failed round. Returns the release of its keys, and a report of why the round failed.
+    ///
+    /// The release is addressed to all nodes, not only to those that granted the lock, because an acquire
+    /// request that is still in flight may yet write the keys.
+    pub(crate) fn roll_back(mut self) -> (Rollback, FailedRound) {
+        self.is_finished = true;
+        let was_left = self.claim.ledger.has_ended();
         let fan_out = self.nodes.release_all(&self.claim);
-        let lost = LostRound { was_left, ..self.votes.lost() };
-        self.nodes.telemetry().round(self.verb, &self.claim.token, Some(lost.reason), self.votes.tally());
-        (Rollback { claim: self.claim.clone(), fan_out }, lost)
+        let failed = FailedRound { was_abandoned: was_left, ..self.votes.take_failure() };
+        self.nodes.telemetry().round_decided(
+            self.verb,
+            &self.claim.token,
+            Some(failed.reason),
+            self.votes.tally(),
+        );
+        (Rollback { claim: self.claim.clone(), fan_out }, failed)
     }
 }
 
 impl Drop for AcquireRound {
     fn drop(&mut self) {
-        if !self.settled {
+        if !self.is_finished {
             drop(self.nodes.release_all(&self.claim));
             self.nodes.telemetry().round_cancelled(&self.claim.token, self.votes.tally());
         }
     }
 }
 
-/// The result of a won round.
+/// The result of a round that acquired or took over a lock.
 #[derive(Debug)]
-pub(crate) struct WonRound {
+pub(crate) struct SuccessfulRound {
     pub(crate) claim: Arc<Claim>,
+    /// The time just before the first request was sent, from which the validity is counted.
     pub(crate) start: Instant,
     pub(crate) valid_until: Instant,
-    /// From the first request to the decision.
+    /// The time from the first request until the round was decided.
     pub(crate) took: Duration,
     pub(crate) replies: Vec<NodeReply>,
+    /// The fencing token, if the lock has one.
     pub(crate) fence: Option<NonZeroU64>,
 }
 
-/// The removal of a lost round's keys. It continues in the background when it is dropped.
+/// The release of a failed round's keys. If this value is dropped, the release runs in the background.
 #[derive(Debug)]
 pub(crate) struct Rollback {
     claim: Arc<Claim>,
@@ -167,13 +191,13 @@ impl Rollback {
         self.claim.token.clone()
     }
 
-    /// Sends the requests.
+    /// Sends the release to the nodes without waiting for their replies.
     pub(crate) async fn begin(self) {
         self.fan_out.start().await;
     }
 
-    /// Waits until the nodes that are known to hold the keys have removed them.
-    pub(crate) async fn settle(mut self, nodes: &Nodes) {
+    /// Sends the release, and waits until every node that is known to hold the keys has replied or timed out.
+    pub(crate) async fn until_released(mut self, nodes: &Nodes) {
         let written: Vec<_> = (0..nodes.len()).filter(|node| self.claim.ledger.is_written(*node)).collect();
         let has_replied =
             |node: &usize, replies: &[NodeReply]| replies.iter().any(|reply| reply.node == *node);

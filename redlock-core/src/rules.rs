@@ -1,4 +1,6 @@
-//! What decides, without clock, network or async: each function gets time and random numbers as arguments.
+//! The decisions of the locking algorithm, such as how votes are counted and when a lock is extended. The
+//! code in these modules reads no clock, sends no request and is not async. Callers pass the time and any
+//! random numbers as arguments, so every rule can be tested deterministically.
 
 pub(crate) mod admission;
 pub(crate) mod backoff;

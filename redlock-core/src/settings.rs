@@ -1,4 +1,8 @@
-//! The settings for requests to all nodes of a lock manager: the runtime, the drift, and the timeouts.
+//! The settings that apply to every request of a lock manager, such as the async runtime and the allowance
+//! for clock drift.
+//!
+//! The builder creates the settings, and they do not change afterwards. This module also validates TTLs
+//! against the settings, and derives the node timeout from a lock's TTL.
 
 use std::{
     sync::Arc,
@@ -20,18 +24,21 @@ use crate::{
 pub(crate) struct Settings {
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) drift: Drift,
-    /// The timeout of each node in each round; `None` is a share of the TTL.
+    /// How long each node may take to reply to a request. With `None`, the timeout is derived from the lock's
+    /// TTL.
     pub(crate) node_timeout: Option<Duration>,
+    /// The rules that decide whether a server's vote counts, such as the restart guard.
     pub(crate) admission: Admission,
     pub(crate) fencing: Fencing,
-    /// What comes before each name.
+    /// The prefix that turns a resource name into its key.
     pub(crate) key_prefix: Option<Arc<str>>,
-    /// Requests and releases that run in the background share it, so that their number is known.
+    /// A counter of background work. Each request or release that runs in the background holds a clone, so
+    /// the reference count tells `Redlock::idle` whether any of them is unfinished.
     pub(crate) background: Arc<()>,
 }
 
 impl Settings {
-    /// The defaults.
+    /// Returns the default settings for the given runtime and drift allowance.
     pub(crate) fn new(runtime: Arc<dyn Runtime>, drift: Drift) -> Self {
         let (admission, fencing) = (Admission::default(), Fencing::default());
         let (node_timeout, key_prefix, background) = (None, None, Arc::default());
@@ -42,11 +49,14 @@ impl Settings {
         self.runtime.now()
     }
 
-    /// Completes at `until`. While a machine is suspended, its timers may stand still, and the clock does not: so
-    /// the clock is read again after each tenth of a long way.
+    /// Returns a future that completes at `until`, even if the machine is suspended in the meantime.
+    ///
+    /// Timers may stop during a suspend while the runtime's clock keeps counting, so a single long timer
+    /// could fire far too late. A long sleep is therefore split into steps of 10%, and the clock is read
+    /// again after each step.
     pub(crate) fn sleep_until(&self, until: Instant) -> BoxFuture<()> {
         let left = until.saturating_duration_since(self.now());
-        if left <= SHORT_WAY {
+        if left <= MAX_SINGLE_SLEEP {
             return self.runtime.alarm(left);
         }
         let runtime = self.runtime.clone();
@@ -58,7 +68,8 @@ impl Settings {
         })
     }
 
-    /// The guard of a node counts on no lock living longer than the longest TTL.
+    /// Validates a TTL. A TTL above `max_ttl` is rejected, because the restart guard assumes that every lock
+    /// that a restarted server has forgotten expires within `max_ttl`.
     pub(crate) fn ttl(&self, ttl: Duration) -> Result<Ttl, InvalidRequest> {
         match self.admission.max_ttl {
             Some(max) if ttl > max => Err(InvalidRequest::TtlTooLong { ttl, max }),
@@ -66,31 +77,34 @@ impl Settings {
         }
     }
 
-    /// After which time no request is under way any more: one that locks may also connect, and its release
-    /// follows.
+    /// Returns how long a request and its cleanup can stay in flight. The limit is five node timeouts: four
+    /// for an attempt that has to connect first, and one for the release that follows it.
     pub(crate) fn longest_wait(&self) -> Duration {
         self.node_timeout.unwrap_or(MAX_TIMEOUT).saturating_mul(5)
     }
 
-    /// How long each node may take to reply: never longer than a lock with this TTL would be valid.
+    /// Returns how long each node may take to reply to a request for a lock with this TTL. The timeout never
+    /// exceeds the lock's validity, because a later reply would be useless.
     pub(crate) fn timeout(&self, ttl: Ttl) -> Duration {
-        let share = || (ttl.get() / TIMEOUT_SHARE).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
-        self.node_timeout.unwrap_or_else(share).min(self.drift.validity(ttl))
+        let from_ttl = || (ttl.get() / TTL_TO_TIMEOUT_RATIO).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+        self.node_timeout.unwrap_or_else(from_ttl).min(self.drift.validity(ttl))
     }
 
-    /// Whether a node that has not replied within `timeout` had enough time. A timeout that was shortened, by
-    /// a short TTL or a bounded wait, shows nothing about the node.
-    pub(crate) fn is_full(&self, timeout: Duration) -> bool {
+    /// Returns whether `timeout` is long enough that a node that misses it counts as unresponsive. If a short
+    /// TTL or the call's deadline has reduced the timeout too far, a healthy node could miss it too.
+    pub(crate) fn is_full_timeout(&self, timeout: Duration) -> bool {
         timeout >= self.node_timeout.unwrap_or(MIN_TIMEOUT).min(MIN_TIMEOUT)
     }
 }
 
-const SHORT_WAY: Duration = Duration::from_secs(1);
-/// The default node timeout is a twentieth of the TTL ...
-const TIMEOUT_SHARE: u32 = 20;
-/// ... but not less than this ...
+/// The longest sleep for which [`Settings::sleep_until`] uses a single timer.
+const MAX_SINGLE_SLEEP: Duration = Duration::from_secs(1);
+/// The TTL is divided by this number to get the default node timeout, which is therefore 5% of the TTL.
+const TTL_TO_TIMEOUT_RATIO: u32 = 20;
+/// The lower limit of the default node timeout.
 pub(crate) const MIN_TIMEOUT: Duration = Duration::from_millis(50);
-/// ... and not more than this: even for a long TTL, no call should wait for a dead node for long.
+/// The upper limit of the default node timeout. Even with a long TTL, a call should not wait long for a node
+/// that is down.
 pub(crate) const MAX_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
@@ -108,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_is_at_most_the_longest_of_the_manager() {
+    fn ttl_above_max_ttl_is_rejected() {
         let admission = Admission { max_ttl: Some(ms(30_000)), ..Admission::default() };
         let settings = Settings { admission, ..settings(None) };
         assert!(settings.ttl(ms(30_000)).is_ok());
@@ -118,19 +132,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_a_share_of_the_ttl_and_never_more_than_the_validity() {
-        for (ttl, default, own) in
+    fn node_timeout_scales_with_the_ttl_and_never_exceeds_the_validity() {
+        for (ttl, default, configured) in
             [(10, 7, 7), (500, 50, 300), (2_000, 100, 300), (10_000, 500, 300), (60_000, 2_000, 300)]
         {
             let ttl = Ttl::new(ms(ttl), Drift::new(0.01).unwrap()).unwrap();
             let timeout = |node_timeout| settings(node_timeout).timeout(ttl).as_millis();
-            assert_eq!((timeout(None), timeout(Some(ms(300)))), (default, own), "{ttl:?}");
+            assert_eq!((timeout(None), timeout(Some(ms(300)))), (default, configured), "{ttl:?}");
         }
     }
 
     #[test]
-    fn a_timeout_that_was_cut_short_says_nothing_about_the_node() {
-        let full = |node_timeout: Option<u64>, timeout| settings(node_timeout.map(ms)).is_full(ms(timeout));
+    fn shortened_timeout_does_not_count_against_the_node() {
+        let full =
+            |node_timeout: Option<u64>, timeout| settings(node_timeout.map(ms)).is_full_timeout(ms(timeout));
         assert!(full(None, 50) && full(Some(10), 10) && full(Some(500), 50));
         assert!(!full(None, 49) && !full(Some(10), 9) && !full(Some(500), 49));
     }

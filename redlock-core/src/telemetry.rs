@@ -1,12 +1,13 @@
-//! What operators see: the only place that knows of `tracing` and `metrics`.
+//! Reports what the lock manager does, as `tracing` spans and events and as `metrics`.
 //!
-//! It takes plain data (outcomes, counts, labels, instants) and decides nothing. It is neither awaited nor
-//! called under a lock: a subscriber is foreign code. Only here does a feature decide what is reported, so
-//! the logic has no `cfg`.
+//! The rest of the crate calls this module unconditionally with plain data, such as outcomes, counts and
+//! times, so the locking logic needs no `cfg` for the two features. Telemetry never influences a locking
+//! decision, and reporting never awaits. Do not report while holding a mutex, because a report runs the
+//! application's subscriber or recorder, which may block or panic.
 
 #![cfg_attr(
     not(all(feature = "tracing", feature = "metrics")),
-    allow(unused, reason = "what is prepared for a report is not, without its feature")
+    allow(unused, reason = "the data for a report is unused if its feature is disabled")
 )]
 
 use std::{
@@ -20,7 +21,7 @@ use std::{
 };
 
 pub(crate) use self::{
-    call::{Call, Kind, Outcome},
+    call::{Call, CallKind, Outcome},
     labels::{Label, Loss, Verb},
     moment::Moment,
 };
@@ -29,8 +30,8 @@ use crate::{
     error::reply::NodeOutcome,
     resources::Resources,
     rules::{
-        fence::Raised,
-        quorum::{LossReason, Tally},
+        fence::RaiseDecision,
+        quorum::{FailureReason, Tally},
     },
     runtime::Runtime,
     token::Token,
@@ -45,28 +46,32 @@ mod labels;
 mod metrics;
 mod moment;
 
-/// What is remembered of one lock manager and its nodes.
+/// The telemetry state of one lock manager and its nodes. Methods identify a node by its position in the
+/// manager's list.
 pub(crate) struct Telemetry {
-    /// The manager's, on all of its metrics, and in its events for operators.
+    /// The lock manager's label, which is attached to all of its metrics and to the events meant for
+    /// operators.
     label: Option<Arc<str>>,
     #[cfg(feature = "tracing")]
-    events: events::Nodes,
+    events: events::NodeEvents,
     #[cfg(feature = "metrics")]
     metrics: metrics::Metrics,
-    health: Vec<health::Watched>,
+    /// The health of each node, indexed by the node's position.
+    health: Vec<health::NodeHealth>,
 }
 
 impl Telemetry {
-    /// A node's label is its name, or its position when it has none.
+    /// Creates the state for a lock manager whose nodes have these `names`. A node without a name is labelled
+    /// with its position in the list.
     pub(crate) fn new<'a>(label: Option<&str>, names: impl Iterator<Item = Option<&'a str>>) -> Self {
-        let of_node = |(position, name): (usize, Option<&str>)| {
+        let node_label = |(position, name): (usize, Option<&str>)| {
             name.map_or_else(|| position.to_string().into(), Arc::from)
         };
-        let nodes: Vec<Arc<str>> = names.enumerate().map(of_node).collect();
+        let nodes: Vec<Arc<str>> = names.enumerate().map(node_label).collect();
         let label = label.filter(|label| !label.is_empty()).map(Arc::from);
         Self {
             #[cfg(feature = "tracing")]
-            events: events::Nodes::new(label.as_ref(), &nodes),
+            events: events::NodeEvents::new(label.as_ref(), &nodes),
             #[cfg(feature = "metrics")]
             metrics: metrics::Metrics::new(label.as_ref(), &nodes),
             health: nodes.iter().map(|_| Default::default()).collect(),
@@ -74,115 +79,135 @@ impl Telemetry {
         }
     }
 
-    /// The lock manager was made.
-    pub(crate) fn built(&self) {
+    /// Registers the metrics with their initial values. Call this once the lock manager has been built.
+    pub(crate) fn manager_built(&self) {
         #[cfg(feature = "metrics")]
-        self.metrics.built();
+        self.metrics.manager_built();
     }
 
-    /// A lock was dropped: it is released in the background.
-    pub(crate) fn dropped(&self, token: &Token) {
-        in_a_destructor(|| {
+    /// Reports that a lock was dropped without being unlocked, and is being released in the background.
+    pub(crate) fn lock_dropped(&self, token: &Token) {
+        ignore_panics(|| {
             #[cfg(feature = "tracing")]
-            events::dropped(token);
+            events::lock_dropped(token);
             #[cfg(feature = "metrics")]
             self.metrics.unlocked("dropped");
         });
     }
 
-    /// A lock was dropped before it may be released: it is left to its TTL.
-    pub(crate) fn kept(&self, token: &Token) {
-        in_a_destructor(|| {
+    /// Reports that a lock was dropped before its `min_hold` had passed, so its keys stay until they expire.
+    pub(crate) fn lock_kept(&self, token: &Token) {
+        ignore_panics(|| {
             #[cfg(feature = "tracing")]
-            events::kept(token);
+            events::lock_kept(token);
             #[cfg(feature = "metrics")]
             self.metrics.unlocked("kept");
         });
     }
 
-    /// A round was decided; `lost` is why it was not won.
-    pub(crate) fn round(&self, verb: Verb, token: &Token, lost: Option<LossReason>, votes: &Tally) {
-        let outcome = match lost {
+    /// Reports the result of a round, which is one request sent to all nodes. `failure` is the reason why the
+    /// round failed, or `None` if it succeeded.
+    pub(crate) fn round_decided(
+        &self,
+        verb: Verb,
+        token: &Token,
+        failure: Option<FailureReason>,
+        votes: &Tally,
+    ) {
+        let outcome = match failure {
             None => "won",
-            Some(LossReason::Refused) => "refused",
-            Some(LossReason::NoQuorum) => "no_quorum",
-            Some(LossReason::Rejected) => "rejected",
+            Some(FailureReason::Refused) => "refused",
+            Some(FailureReason::NoQuorum) => "no_quorum",
+            Some(FailureReason::Rejected) => "rejected",
         };
         #[cfg(feature = "tracing")]
-        events::round(verb, token, outcome, votes);
+        events::round_decided(verb, token, outcome, votes);
         #[cfg(feature = "metrics")]
-        self.metrics.round(verb, outcome);
+        self.metrics.round_decided(verb, outcome);
     }
 
-    /// The nodes were asked to raise their counters, in a second trip of a round.
-    pub(crate) fn raised(&self, token: &Token, raised: Raised, votes: &Tally) {
+    /// Reports the result of the extra round trip in which the nodes raise their fencing counters to agree on
+    /// a fencing token.
+    pub(crate) fn counters_raised(&self, token: &Token, raised: RaiseDecision, votes: &Tally) {
         let outcome = match raised {
-            Raised::Done(_) => "done",
-            Raised::Again(_) => "again",
-            Raised::Open | Raised::Failed => "failed",
+            RaiseDecision::Done(_) => "done",
+            RaiseDecision::Again(_) => "again",
+            RaiseDecision::Open | RaiseDecision::Failed => "failed",
         };
         #[cfg(feature = "tracing")]
-        events::round(Verb::Raise, token, outcome, votes);
+        events::round_decided(Verb::Raise, token, outcome, votes);
         #[cfg(feature = "metrics")]
-        self.metrics.raised(outcome);
+        self.metrics.counters_raised(outcome);
     }
 
-    /// A round was given up half-way, since its call was dropped.
+    /// Reports that an attempt to acquire a lock was cancelled before it was decided, because the caller
+    /// dropped its future.
     pub(crate) fn round_cancelled(&self, token: &Token, votes: &Tally) {
-        in_a_destructor(|| {
+        ignore_panics(|| {
             #[cfg(feature = "tracing")]
-            events::round(Verb::Acquire, token, "cancelled", votes);
+            events::round_decided(Verb::Acquire, token, "cancelled", votes);
             #[cfg(feature = "metrics")]
-            self.metrics.round(Verb::Acquire, "cancelled");
+            self.metrics.round_decided(Verb::Acquire, "cancelled");
         });
     }
 
-    /// A request to one node has its answer. That is `informative` if it says something about the node: a
-    /// timeout that was cut short does not.
+    /// Reports the outcome and duration of one request to one node.
+    ///
+    /// The outcome updates the node's health only if `reflects_health` is set. For example, a request that
+    /// timed out under a shortened timeout does not show that the node is unhealthy.
     #[inline]
-    pub(crate) fn answered(
+    pub(crate) fn request_finished(
         &self,
         (node, verb, token): (usize, Verb, &Token),
         [start, now]: [Moment; 2],
-        answer: &NodeOutcome,
-        informative: bool,
+        node_outcome: &NodeOutcome,
+        reflects_health: bool,
     ) {
-        let (took, outcome) = (now.since(start), answer.label());
-        let error = if let NodeOutcome::Failed(error) = answer { Some(error) } else { None };
+        let (elapsed, outcome) = (now.since(start), node_outcome.label());
+        let error = if let NodeOutcome::Failed(error) = node_outcome { Some(error) } else { None };
         #[cfg(feature = "metrics")]
-        self.metrics.answered(node, verb, outcome, took);
+        self.metrics.request_finished(node, verb, outcome, elapsed);
         #[cfg(feature = "tracing")]
-        self.events.answered(node, verb, outcome, took, error, token);
-        if informative {
-            self.seen(node, now, error);
+        self.events.request_finished(node, verb, outcome, elapsed, error, token);
+        if reflects_health {
+            self.record_health(node, now, error);
         }
     }
 
-    /// The node has no vote, as `other` leads to the same server; reported once.
+    /// Warns, once per node, that `node` has no vote of its own because it leads to the same server as
+    /// `other`.
     pub(crate) fn shares_server(&self, node: usize, other: usize) {
         #[cfg(feature = "tracing")]
         self.events.shares_server(node, other);
     }
 
-    /// The node grants, on a server with these risks to locks; each is reported once.
-    pub(crate) fn runs_on<R: Iterator<Item = ServerRisk>>(&self, node: usize, risks: impl FnOnce() -> R) {
+    /// Warns about the settings of a node's server that put locks at risk. Each kind of risk is logged only
+    /// once per node.
+    pub(crate) fn server_risks<R: Iterator<Item = ServerRisk>>(
+        &self,
+        node: usize,
+        risks: impl FnOnce() -> R,
+    ) {
         #[cfg(feature = "tracing")]
-        risks().for_each(|risk| self.events.risk(node, &risk));
+        risks().for_each(|risk| self.events.server_risk(node, &risk));
     }
 
-    /// Whether the node, which grants, may vote; a change is reported.
-    pub(crate) fn admitted(&self, clock: &dyn Runtime, node: usize, why_not: Option<&BackendError>) {
+    /// Records whether a node that granted a request is allowed to vote, and logs when that changes.
+    ///
+    /// `error` is the reason why the node may not vote, for example that its server has just restarted. It is
+    /// `None` if the node may vote.
+    pub(crate) fn admission_checked(&self, clock: &dyn Runtime, node: usize, error: Option<&BackendError>) {
         #[cfg(feature = "tracing")]
-        self.events.admitted(node, Moment::now(clock), why_not);
+        self.events.admission_checked(node, Moment::now(clock), error);
     }
 
-    /// The node did not take a note.
-    pub(crate) fn not_annotated(&self, node: usize, token: &Token, error: &BackendError) {
+    /// Reports that a node failed to store a lock's note.
+    pub(crate) fn note_not_stored(&self, node: usize, token: &Token, error: &BackendError) {
         #[cfg(feature = "tracing")]
-        self.events.not_annotated(node, token, error);
+        self.events.note_not_stored(node, token, error);
     }
 
-    /// The node has more pending releases than before, or fewer.
+    /// Reports that the number of releases being retried on a node has changed from `before` to `after`.
     pub(crate) fn pending_releases(&self, node: usize, before: usize, after: usize) {
         #[cfg(feature = "tracing")]
         self.events.pending_releases(node, before, after);
@@ -190,17 +215,17 @@ impl Telemetry {
         self.metrics.pending_releases(node, before, after);
     }
 
-    /// The node served a request, or failed.
-    fn seen(&self, node: usize, now: Moment, error: Option<&BackendError>) {
-        let seen = self.health[node].seen(now, error.map(BackendError::kind));
-        if seen.turned {
+    /// Updates a node's health after a request that succeeded or failed with `error`, and reports any change.
+    fn record_health(&self, node: usize, now: Moment, error: Option<&BackendError>) {
+        let update = self.health[node].record(now, error.map(BackendError::kind));
+        if update.health_changed {
             #[cfg(feature = "metrics")]
-            self.metrics.turned(node, || self.health[node].serves());
+            self.metrics.health_changed(node, || self.health[node].is_healthy());
         }
-        if let Some(transition) = seen.transition {
-            let serving = self.health.iter().filter(|node| node.serves()).count();
+        if let Some(transition) = update.transition {
+            let serving = self.health.iter().filter(|node| node.is_healthy()).count();
             #[cfg(feature = "tracing")]
-            self.events.health(node, transition, error, serving);
+            self.events.health_transition(node, transition, error, serving);
         }
     }
 }
@@ -211,27 +236,29 @@ impl fmt::Debug for Telemetry {
     }
 }
 
-/// What is remembered of a lock that is held.
+/// The telemetry state of one held lock.
 #[derive(Debug)]
 pub(crate) struct LockTelemetry {
+    /// The time at which the lock was acquired.
     start: Moment,
     #[cfg(feature = "metrics")]
-    hold: metrics::Hold,
-    /// Whether its loss was reported.
+    held_lock: metrics::HeldLock,
+    /// Whether the loss of the lock has already been reported.
     lost: AtomicBool,
 }
 
 impl LockTelemetry {
+    /// Starts to track a lock that has just been acquired, and adds it to the gauges of held locks.
     pub(crate) fn begin(manager: &Telemetry, clock: &dyn Runtime) -> Self {
         Self {
             start: Moment::now(clock),
             #[cfg(feature = "metrics")]
-            hold: manager.metrics.hold(clock),
+            held_lock: manager.metrics.track_held_lock(clock),
             lost: AtomicBool::new(false),
         }
     }
 
-    /// Reports a loss, the first time that it is noticed.
+    /// Reports that the lock was lost. Only the first call has any effect.
     pub(crate) fn lost(&self, manager: &Telemetry, resources: &Resources, token: &Token, loss: Loss) {
         if !self.lost.swap(true, Ordering::Relaxed) {
             #[cfg(feature = "tracing")]
@@ -239,12 +266,15 @@ impl LockTelemetry {
             #[cfg(feature = "metrics")]
             manager.metrics.lost(loss);
             #[cfg(feature = "metrics")]
-            self.hold.end();
+            self.held_lock.end();
         }
     }
 
-    /// The lock has ended; reported once. One whose validity, until `valid_until`, was over before has been
-    /// lost.
+    /// Reports that this process no longer holds the lock, and records how long it was held. Call this only
+    /// once per lock.
+    ///
+    /// If `valid_until` has already passed, the lock expired while it was held, so this method also reports
+    /// it as lost.
     pub(crate) fn ended(
         &self,
         manager: &Telemetry,
@@ -253,21 +283,23 @@ impl LockTelemetry {
         token: &Token,
         valid_until: Instant,
     ) {
-        in_a_destructor(|| {
+        ignore_panics(|| {
             if now >= valid_until {
                 self.lost(manager, resources, token, Loss::Expired);
             }
             #[cfg(feature = "metrics")]
-            manager.metrics.held(Moment(Some(now)).since(self.start));
+            manager.metrics.record_hold_duration(Moment(Some(now)).since(self.start));
             #[cfg(feature = "metrics")]
-            self.hold.end();
+            self.held_lock.end();
         });
     }
 }
 
-/// Reports something where a panic would end the process. Subscribers and recorders use thread-locals. At the
-/// end of a thread these may be gone already when another thread-local drops the lock that it holds: then
-/// they panic.
-fn in_a_destructor(report: impl FnOnce()) {
+/// Runs `report` and suppresses any panic. Use this for every report that a destructor can make.
+///
+/// Subscribers and recorders use thread-locals. If a lock is itself stored in a thread-local, it may be
+/// dropped at thread exit after their thread-locals have been destroyed, which makes them panic. A panic in a
+/// thread-local's destructor would abort the process.
+fn ignore_panics(report: impl FnOnce()) {
     drop(catch_unwind(AssertUnwindSafe(report)));
 }

@@ -1,8 +1,11 @@
-//! The random value with which one round holds its keys.
+//! Defines [`Token`], the random value that identifies a lock's holder on the servers.
+//!
+//! Each attempt to acquire a lock generates a new lock token and stores it in the lock's keys. Any client
+//! that knows the lock token can release the lock, so messages and logs show only its first eight digits.
 
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
-use crate::token::entropy::Draw;
+use crate::token::entropy::EntropyRng;
 
 pub(crate) mod entropy;
 
@@ -37,39 +40,45 @@ impl Token {
     /// 32 digits, so at least 24 digits (96 bits) remain hidden.
     pub const PREFIX_LEN: usize = 8;
 
-    /// Generates a new token. `now`: the wall clock.
+    /// Generates a new lock token. `now` returns the wall-clock time.
     ///
-    /// Virtual machines that were restored from one snapshot draw the same bytes until their kernels notice it. A
-    /// node would take the second one's request for the first one's, sent again. So the time makes a difference.
-    pub(crate) fn random(draw: &mut Draw<'_>, now: impl FnOnce() -> Duration) -> Self {
-        let mut bytes = [0; BYTES];
-        draw.fill(&mut bytes);
-        if draw.is_of_system() {
+    /// If the bytes come from the operating system, the time is mixed into them. Virtual machines that were
+    /// restored from the same snapshot generate the same random bytes until their kernels notice the restore.
+    /// With equal lock tokens, a node would mistake the second machine's request for a retry of the first
+    /// machine's request, and grant the lock to both.
+    pub(crate) fn random(rng: &mut EntropyRng<'_>, now: impl FnOnce() -> Duration) -> Self {
+        let mut bytes = [0; TOKEN_BYTES];
+        rng.fill(&mut bytes);
+        if rng.is_system() {
             bytes.iter_mut().zip(now().as_nanos().to_le_bytes()).for_each(|(byte, time)| *byte ^= time);
         }
         let digit = |nibble: u8| nibble + if nibble < 10 { b'0' } else { b'a' - 10 };
-        let mut digits = [0; 2 * BYTES];
+        let mut digits = [0; 2 * TOKEN_BYTES];
         for (pair, byte) in digits.chunks_exact_mut(2).zip(bytes) {
             (pair[0], pair[1]) = (digit(byte >> 4), digit(byte & 0xf));
         }
-        Self(str::from_utf8(&digits).expect("hex digits").into())
+        Self(str::from_utf8(&digits).expect("hex digits are valid UTF-8").into())
     }
 
-    /// The text with this token, or more than its prefix, cut to that; `None` when it has neither.
-    pub(crate) fn cut_in(&self, text: &str) -> Option<String> {
+    /// Shortens every occurrence of this lock token in `text` to its prefix, so that the text is safe to log.
+    ///
+    /// A truncated lock token is shortened too, if it is longer than the prefix. Returns `None` if there is
+    /// nothing to shorten.
+    pub(crate) fn redact_in(&self, text: &str) -> Option<String> {
         let shown = self.prefix();
-        let (mut cut, mut rest, mut found) = (String::new(), text, false);
+        let (mut redacted, mut rest, mut found) = (String::new(), text, false);
         while let Some(at) = rest.find(shown) {
-            let same = rest[at..].bytes().zip(self.0.bytes()).take_while(|(here, ours)| here == ours).count();
-            cut.push_str(&rest[..at + Self::PREFIX_LEN]);
-            if same > Self::PREFIX_LEN {
-                cut.push('…');
+            let matching_len =
+                rest[at..].bytes().zip(self.0.bytes()).take_while(|(here, ours)| here == ours).count();
+            redacted.push_str(&rest[..at + Self::PREFIX_LEN]);
+            if matching_len > Self::PREFIX_LEN {
+                redacted.push('…');
                 found = true;
             }
-            rest = &rest[at + same..];
+            rest = &rest[at + matching_len..];
         }
-        cut.push_str(rest);
-        found.then_some(cut)
+        redacted.push_str(rest);
+        found.then_some(redacted)
     }
 
     /// Returns the first [`PREFIX_LEN`](Self::PREFIX_LEN) digits of the lock token, which are safe to log.
@@ -124,11 +133,17 @@ impl<'de> serde::Deserialize<'de> for Token {
 #[error("a token must consist of 32 to 128 ASCII hex digits")]
 pub struct InvalidToken;
 
-/// What a key that readers share begins with: as long as a token's prefix, and no token. Other clients see
-/// that it is held.
-pub(crate) const SHARED: &str = "(shared)";
+/// The start of the value in a key that readers hold as a shared lock. The value makes other clients see the
+/// key as held.
+///
+/// The marker has the same length as a lock token's prefix, so it can be reported in place of one. It is not
+/// hexadecimal, so it never matches a real lock token.
+pub(crate) const SHARED_MARKER: &str = "(shared)";
 
-const BYTES: usize = 20;
+/// The number of random bytes in a generated lock token.
+const TOKEN_BYTES: usize = 20;
+/// The lengths that a parsed lock token may have. Other Redlock libraries generate lock tokens of other
+/// lengths.
 const ACCEPTED_DIGITS: std::ops::RangeInclusive<usize> = 32..=128;
 
 #[cfg(test)]
@@ -136,7 +151,7 @@ mod tests {
     use super::*;
     use crate::token::entropy::Entropy;
 
-    /// Counts up, so that every byte of a token is known.
+    /// Returns a predictable source that yields the bytes 0x00, 0x11, 0x22 and so on.
     fn counting() -> Entropy {
         let mut next = 0_u8;
         Entropy::new(move |bytes| {
@@ -148,46 +163,46 @@ mod tests {
     }
 
     #[test]
-    fn the_time_makes_a_difference_where_two_systems_have_the_same_bytes() {
-        let clone = Entropy::System(|bytes| bytes.fill(0xf0));
-        let token_at = |nanos| clone.draw(|draw| Token::random(draw, || Duration::from_nanos(nanos)));
+    fn wall_clock_makes_tokens_differ_when_system_randomness_repeats() {
+        let repeating = Entropy::System(|bytes| bytes.fill(0xf0));
+        let token_at = |nanos| repeating.with_rng(|rng| Token::random(rng, || Duration::from_nanos(nanos)));
         assert_eq!(token_at(0x1_0203).as_str(), "f3f2f1f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0");
         assert_ne!(token_at(1), token_at(2));
     }
 
     #[test]
-    fn a_token_is_all_of_the_random_bits_in_hex() {
-        let token = counting().draw(|draw| Token::random(draw, || unreachable!()));
+    fn token_is_the_hex_encoding_of_all_random_bytes() {
+        let token = counting().with_rng(|rng| Token::random(rng, || unreachable!()));
         assert_eq!(token.as_str(), "00112233445566778899aabbccddeeff10213243");
         assert_eq!(token.as_str().parse(), Ok(token));
     }
 
     #[test]
     fn debug_does_not_reveal_the_token() {
-        let token = counting().draw(|draw| Token::random(draw, || unreachable!()));
+        let token = counting().with_rng(|rng| Token::random(rng, || unreachable!()));
         assert_eq!(format!("{token:?}"), "Token(00112233…)");
     }
 
     #[test]
-    fn every_token_in_a_text_is_shortened() {
-        let token = counting().draw(|draw| Token::random(draw, || unreachable!()));
+    fn redaction_shortens_every_token_occurrence_to_its_prefix() {
+        let token = counting().with_rng(|rng| Token::random(rng, || unreachable!()));
         let whole = token.as_str();
-        for (text, cut) in [
+        for (text, redacted) in [
             (format!("ä {whole} b '{whole}'"), "ä 00112233… b '00112233…'"),
             (format!("{whole}{whole}"), "00112233…00112233…"),
             (format!("00112233 {whole}"), "00112233 00112233…"),
             (format!("in part: {}", &whole[..39]), "in part: 00112233…"),
             (format!("{}ff", &whole[..9]), "00112233…ff"),
         ] {
-            assert_eq!(token.cut_in(&text).as_deref(), Some(cut), "{text}");
+            assert_eq!(token.redact_in(&text).as_deref(), Some(redacted), "{text}");
         }
         for text in ["", "00112233", "0011223", "00112233 445566", "another one"] {
-            assert_eq!(token.cut_in(text), None, "{text}");
+            assert_eq!(token.redact_in(text), None, "{text}");
         }
     }
 
     #[test]
-    fn an_invalid_token_is_refused() {
+    fn parsing_rejects_wrong_lengths_and_non_hex_digits() {
         for text in ["", "00", &"0".repeat(31), &"0".repeat(129), &"g".repeat(40), &"é".repeat(20)] {
             assert_eq!(text.parse::<Token>(), Err(InvalidToken), "{text}");
         }

@@ -1,4 +1,7 @@
-//! Why a request, or the configuration of a lock manager, is invalid. Nothing is sent then.
+//! Defines the errors for invalid input, which the library detects before it sends anything to a server.
+//!
+//! [`InvalidRequest`] describes invalid arguments of a call. [`ConfigError`] describes why a lock manager
+//! could not be built.
 
 use std::{num::NonZeroU64, time::Duration};
 

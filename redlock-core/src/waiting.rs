@@ -1,5 +1,54 @@
-//! What a call does between its attempts: it waits for its turn in the process, for a report of the nodes, or
-//! for its delay. A report only ends a delay early, so the delay serves where one is lost.
+//! Decides when a call makes its next attempt, and waits until then.
+//!
+//! A call moves through these states. The methods of [`Waiting`] implement the arrows.
+//!
+//! ```text
+//!                start
+//!                  |
+//!                  v
+//!   QUEUED: behind this lock manager's earlier calls for the same resources
+//!                  |  its turn comes
+//!                  v
+//!   BACKING OFF: only if this lock manager has just released the lock
+//!                  |
+//!                  v
+//!   +--------> ATTEMPT ----- a quorum grants it -----> return the lock
+//!   |              |
+//!   |              |  it fails, and its keys are released
+//!   |              v
+//!   |     Is a retry delay left? --- no ---> Was the vote split? --- no ---> return the error
+//!   |              |  yes                            |  yes
+//!   |              v                                 v
+//!   |     WATCHING for a release            sleep for a random time
+//!   |        |            |                          |
+//!   |        |  the       |  a quorum reports        |
+//!   |        |  delay     |  that the keys are free  |
+//!   |        |  ends      v                          |
+//!   |        |     BACKING OFF, until a backoff      |
+//!   |        |     ends with the lock still free,    |
+//!   |        |     or the retry delay ends           |
+//!   |        v            v                          |
+//!   +--------+------------+--------------------------+
+//! ```
+//!
+//! A refused call therefore tries again at the earlier of two moments:
+//!
+//! * **When its retry delay ends.** The delay is 200 ms, plus or minus 100 ms, by default. Each delay uses up
+//!   one of the call's retries. The delay guarantees progress if a notification is lost or a backend cannot
+//!   send any.
+//! * **When the lock is released**, which the nodes report with a release notification. If other clients are
+//!   waiting too, the call first sleeps for a short backoff, so that the clients take turns instead of
+//!   colliding. `rules/backoff.rs` chooses the length. Such an attempt uses up no retry. If it fails, the
+//!   call goes back to watching for the rest of the same retry delay.
+//!
+//! In a *split vote*, competing clients each get a minority of the nodes, so none of them holds the lock. The
+//! call retries a split vote even if it has no retries left, because otherwise all clients could give up on a
+//! free lock. A call stops at once if so many nodes reject its request that a retry cannot help, for example
+//! because of a wrong password. It also stops when it reaches its `acquire_timeout` or `max_attempts`.
+//!
+//! Only the first call in a lock manager's wait queue watches the nodes. The calls behind it sleep until
+//! their turn, and their retry delays run out in the meantime (see `queue.rs`). `waiting/attempts.rs` keeps
+//! count of the retries and the remaining time.
 
 use std::{
     future::pending,
@@ -13,22 +62,22 @@ use futures_util::{
 };
 
 use crate::{
-    acquire_params::Terms,
+    acquire_params::AcquireParams,
     backend::inspect::HolderPrefix,
-    error::{Error, LostRound, Refusal, reply::NodeOutcome},
+    error::{Error, FailedRound, Refusal, reply::NodeOutcome},
     manager::Manager,
-    queue::{Finding, GRACE, Ticket, View},
+    queue::{Finding, GRACE, Position, Ticket},
     round::{Bounds, Rollback, annotation::why_refused, best_effort::hold_back, nodes::Nodes},
     rules::{
-        backoff::{Holder, Rivals},
-        quorum::LossReason,
+        backoff::{Contention, Holder},
+        quorum::FailureReason,
     },
     runtime::{box_cold, within},
     settings::MIN_TIMEOUT,
     token::Token,
     waiting::{
         attempts::{Attempts, Next, Pause},
-        release_watch::Reports,
+        release_watch::ReleaseWatch,
     },
 };
 
@@ -36,45 +85,54 @@ pub(crate) mod attempts;
 pub(crate) mod release_watch;
 mod split_vote;
 
-/// The waits of one call.
+/// The state of one call between its attempts.
 pub(crate) struct Waiting<'a> {
     nodes: &'a Nodes,
-    terms: &'a Terms,
+    params: &'a AcquireParams,
     pub(crate) attempts: Attempts<'a>,
-    /// Its place in the line of the process.
+    /// The call's place in the lock manager's wait queue.
     pub(crate) ticket: Ticket,
-    /// When the present attempt began.
-    pub(crate) begun: Instant,
-    /// Whether a report has led to it.
-    was_told: bool,
-    rivals: Rivals,
-    /// The token for which new readers wait, if readers have refused the call.
-    held_back: Option<Token>,
+    /// When the current attempt began.
+    pub(crate) attempt_start: Instant,
+    /// Whether a release notification triggered the current attempt.
+    was_notified: bool,
+    contention: Contention,
+    /// The lock token under which this call blocks new readers. It is set once readers may have refused the call.
+    hold_back_token: Option<Token>,
 }
 
 impl<'a> Waiting<'a> {
-    pub(crate) fn new(nodes: &'a Nodes, terms: &'a Terms, ticket: Ticket) -> Self {
-        let (begun, rivals) = (nodes.now(), Rivals::default());
-        let attempts = Attempts::new(begun, &terms.retry, nodes.locking_timeout(terms.ttl));
-        Self { nodes, terms, attempts, ticket, begun, was_told: false, rivals, held_back: None }
+    pub(crate) fn new(nodes: &'a Nodes, params: &'a AcquireParams, ticket: Ticket) -> Self {
+        let (attempt_start, contention) = (nodes.now(), Contention::default());
+        let attempts = Attempts::new(attempt_start, &params.retry, nodes.locking_timeout(params.ttl));
+        Self {
+            nodes,
+            params,
+            attempts,
+            ticket,
+            attempt_start,
+            was_notified: false,
+            contention,
+            hold_back_token: None,
+        }
     }
 
-    /// Waits for the turn of a call that begins now. A call that makes only a single attempt does not queue.
+    /// Starts a call, and waits until it may make its first attempt.
     pub(crate) async fn for_turn(
         Manager { nodes, waiters, .. }: &'a Manager,
-        terms: &'a Terms,
+        params: &'a AcquireParams,
     ) -> Result<Self, Error> {
-        let mut ticket = waiters.ticket(&terms.resources, terms.fenced);
-        if terms.is_queued() && terms.shared {
+        let mut ticket = waiters.ticket(&params.resources, params.fenced);
+        if params.is_queued() && params.shared {
             ticket = ticket.for_reader();
         }
-        let mut call = Self::new(nodes, terms, ticket);
-        if terms.is_queued() {
+        let mut call = Self::new(nodes, params, ticket);
+        if params.is_queued() {
             call.wait_in_queue().await?;
         } else {
             call.wait_for_own_release().await;
         }
-        if !terms.shared {
+        if !params.shared {
             call.back_off_for_other_processes().await?;
         }
         Ok(call)
@@ -82,7 +140,7 @@ impl<'a> Waiting<'a> {
 
     /// Joins this lock manager's wait queue for the resources, and waits for the calls that are ahead.
     async fn wait_in_queue(&mut self) -> Result<(), Error> {
-        let is_behind = self.ticket.join(self.begun, self.attempts.node_timeout);
+        let is_behind = self.ticket.join(self.attempt_start, self.attempts.node_timeout);
         if is_behind && self.has_delay() {
             box_cold(self.wait(pending())).await?;
         }
@@ -92,227 +150,261 @@ impl<'a> Waiting<'a> {
     /// Waits until the nodes have replied to this lock manager's release of the same resources, if one is in
     /// flight. A call with a single attempt would otherwise be refused by a lock that was already released.
     async fn wait_for_own_release(&mut self) {
-        if self.ticket.follow_release(self.begun) {
+        if self.ticket.join_behind_release(self.attempt_start) {
             let ticket = self.ticket.take();
-            box_cold(self.briefly(self.attempts.node_timeout, ticket.turn())).await;
+            box_cold(self.wait_briefly(self.attempts.node_timeout, ticket.wait_for_turn())).await;
         }
     }
 
     /// Delays the first attempt if this lock manager has just released the lock and other processes may be
     /// waiting for it.
     async fn back_off_for_other_processes(&mut self) -> Result<(), Error> {
-        let (begun, is_single) = (self.begun, !self.terms.is_queued());
-        let (delay, mut rivals) = self.ticket.rivals(|known| (known.comes_back(begun, is_single), *known));
+        let (attempt_start, is_single) = (self.attempt_start, !self.params.is_queued());
+        let (delay, mut contention) = self
+            .ticket
+            .contention(|known| (known.backoff_before_first_attempt(attempt_start, is_single), *known));
         if !delay.is_zero() {
-            if rivals.are_likely() && self.has_delay() {
-                let reports = Reports::new(self.nodes, &self.terms.resources, self.terms.fenced);
-                box_cold(self.wait(reports.let_others_go_first(delay, &mut rivals).map(|()| true))).await?;
+            if contention.is_likely() && self.has_delay() {
+                let watch = ReleaseWatch::new(self.nodes, &self.params.resources, self.params.fenced);
+                box_cold(self.wait(watch.let_others_go_first(delay, &mut contention).map(|()| true))).await?;
             } else {
-                box_cold(self.briefly(delay, pending())).await;
+                box_cold(self.wait_briefly(delay, pending())).await;
             }
         }
-        self.rivals = rivals;
+        self.contention = contention;
         Ok(())
     }
 
-    /// How much time the next attempt has.
-    pub(crate) fn begin(&mut self) -> Bounds {
+    /// Records that an attempt begins, and returns its time limits.
+    pub(crate) fn begin_attempt(&mut self) -> Bounds {
         if self.is_queueing_reader() {
             self.ticket.begin_reading();
         }
-        self.attempts.begin(self.begun)
+        self.attempts.begin(self.attempt_start)
     }
 
     fn is_queueing_reader(&self) -> bool {
-        self.terms.shared && self.terms.is_queued()
+        self.params.shared && self.params.is_queued()
     }
 
-    /// Waits until another attempt is worth it, after one that was lost. An error when none follows.
-    pub(crate) async fn until_next(&mut self, rollback: Rollback, lost: LostRound) -> Result<(), Error> {
+    /// Rolls back a failed attempt, and waits until the next attempt is due.
+    ///
+    /// Returns the error for the caller if no further attempt is allowed.
+    pub(crate) async fn until_next_attempt(
+        &mut self,
+        rollback: Rollback,
+        failed: FailedRound,
+    ) -> Result<(), Error> {
         let (nodes, now) = (self.nodes, self.nodes.now());
-        let next = self.attempts.after(&lost, self.begun, now, &|most| nodes.draw_time(most));
+        let next =
+            self.attempts.after_failure(&failed, self.attempt_start, now, &|max| nodes.random_delay(max));
         if self.is_queueing_reader() {
             self.ticket.reader_refused(now, self.attempts.node_timeout);
         }
-        self.share_finding(&lost, now);
-        if lost.reason == LossReason::Refused {
+        self.share_finding(&failed, now);
+        if failed.reason == FailureReason::Refused {
             let holder = if let Next::WhenFree(holder) = next { Some(holder) } else { None };
-            self.rivals.refused(now - self.begun, holder.filter(|_| self.was_told));
-            // Where replies were missing instead, another call may have more time for them.
-            self.ticket.tried(now, now - self.begun);
+            self.contention.record_refusal(now - self.attempt_start, holder.filter(|_| self.was_notified));
+            // The calls behind this one need not try now, because they would be refused too. If the attempt
+            // had failed for lack of replies, a call with a longer timeout could still succeed.
+            self.ticket.record_refusal(now, now - self.attempt_start);
         }
         let mut refusal = Refusal::default();
         match next {
             Next::Now => {
                 rollback.begin().await;
-                self.again(false);
+                self.start_next_attempt(false);
             }
-            Next::WhenFree(holder) => self.until_free(rollback, &lost, holder).await?,
+            Next::WhenFree(holder) => self.until_free(rollback, &failed, holder).await?,
             Next::RetrySplitVote(longest_delay) => {
-                self.settle(rollback).await;
-                self.briefly(nodes.draw_time(longest_delay), pending()).await;
+                self.leave_and_roll_back(rollback).await;
+                self.wait_briefly(nodes.random_delay(longest_delay), pending()).await;
             }
-            Next::Never => refusal = self.why_not(rollback, &lost).await,
+            Next::Never => refusal = self.explain_refusal(rollback, &failed).await,
         }
-        // A timer that fired too late has left no time.
-        if next != Next::Never && !self.attempts.left(self.begun).is_zero() {
+        // The call's timeout may have passed during the wait, because timers can fire late.
+        if next != Next::Never && !self.attempts.time_left(self.attempt_start).is_zero() {
             return Ok(());
         }
-        refusal.is_own = self.ticket.is_held(nodes.now());
+        refusal.is_held_locally = self.ticket.is_held(nodes.now());
         refusal.is_split_vote =
-            !(self.attempts.found_holder() || refusal.is_own || refusal.endless.is_some());
-        Err(self.attempts.why(lost).into_acquire_error(&self.terms.resources).refused(refusal))
+            !(self.attempts.found_holder() || refusal.is_held_locally || refusal.non_expiring_key.is_some());
+        Err(self
+            .attempts
+            .failure_to_report(failed)
+            .into_acquire_error(&self.params.resources)
+            .with_refusal(refusal))
     }
 
-    /// Tells the other calls in line what a failed attempt has found. If the call's timeout cut the attempt
-    /// short, the attempt shows nothing about the nodes, so the call uses what the other calls have found
-    /// instead.
-    fn share_finding(&mut self, lost: &LostRound, now: Instant) {
-        if lost.reason == LossReason::Refused {
+    /// Tells the other calls in the wait queue what a failed attempt has found.
+    ///
+    /// If the call's timeout cut the attempt short, the attempt shows nothing about the nodes. The call then
+    /// adopts the last refusal that another call has recorded, so that it reports the real reason for its
+    /// failure.
+    fn share_finding(&mut self, failed: &FailedRound, now: Instant) {
+        if failed.reason == FailureReason::Refused {
             if self.attempts.found_holder() && self.ticket.is_queued() {
-                self.ticket.set_finding(Finding::Refused(Box::new(lost.clone())));
+                self.ticket.set_finding(Finding::Refused(Box::new(failed.clone())));
             }
-        } else if self.attempts.left(now).is_zero() {
+        } else if self.attempts.time_left(now).is_zero() {
             self.ticket.known_refusal().into_iter().for_each(|refusal| self.attempts.adopt_refusal(refusal));
-        } else if lost.is_certain {
+        } else if failed.is_certain {
             self.ticket.set_finding(Finding::Unknown);
         }
     }
 
-    /// The call has won, in a round that took so long. Returns its place in the line, for its lock.
-    pub(crate) fn won(&mut self, took: Duration) -> Ticket {
+    /// Records that the call has acquired the lock in an attempt that `took` this long. Returns the call's
+    /// ticket, which the lock keeps so that the calls behind it wait for its release.
+    pub(crate) fn record_acquired(&mut self, took: Duration) -> Ticket {
         if self.is_queueing_reader() {
             self.ticket.reader_admitted();
         }
-        // Readers are no rivals, as they do not take turns.
-        if !self.terms.shared && self.held_back.is_none() {
-            self.rivals.won(took);
-            self.ticket.record_win(self.rivals, took);
+        // Readers do not take turns, so a call that is a reader or has waited for readers learns nothing
+        // about contention.
+        if !self.params.shared && self.hold_back_token.is_none() {
+            self.contention.record_acquired(took);
+            self.ticket.record_acquisition(self.contention, took);
         }
         self.ticket.take()
     }
 
-    /// Lets new readers wait for so long, if readers have refused the call. Zero lets them in again.
+    /// Blocks new readers for `length`, so that they cannot starve this writer. A length of zero lifts the
+    /// block. Does nothing unless readers may have refused this call.
     pub(crate) async fn hold_readers_back(&mut self, length: Duration) {
-        if let Some(owner) = &self.held_back {
-            hold_back(self.nodes, &self.terms.resources, owner, length, self.attempts.node_timeout).await;
+        if let Some(owner) = &self.hold_back_token {
+            hold_back(self.nodes, &self.params.resources, owner, length, self.attempts.node_timeout).await;
         }
     }
 
-    /// Whether the call may wait: see [`Attempts::has_delay`].
+    /// Returns whether the call may keep waiting. Starts the next retry delay if the current one has ended.
     pub(crate) fn has_delay(&mut self) -> bool {
-        self.attempts.has_delay(self.nodes.now(), &|most| self.nodes.draw_time(most))
+        self.attempts.has_delay(self.nodes.now(), &|max| self.nodes.random_delay(max))
     }
 
-    /// Waits for the turn, the end of the delay, or until the nodes have `reported` that the names may be
-    /// free. With `false`, they cannot tell.
+    /// Waits until the call should make an attempt: its turn in the queue comes, its retry delay ends, or
+    /// `released` resolves to `true`.
+    ///
+    /// `released` waits for a release notification, and is polled only while the call is first in the queue.
+    /// It resolves to `false` if the nodes cannot send notifications.
     ///
     /// Returns an error if the call has run out of time in the queue, and a final attempt would be pointless.
-    pub(crate) async fn wait(&mut self, reported: impl Future<Output = bool> + Send) -> Result<(), Error> {
-        let (nodes, mut reported) = (self.nodes, pin!(reported.fuse()));
-        let was_told = loop {
+    pub(crate) async fn wait(&mut self, released: impl Future<Output = bool> + Send) -> Result<(), Error> {
+        let (nodes, mut released) = (self.nodes, pin!(released.fuse()));
+        let was_notified = loop {
             let now = nodes.now();
-            let view = self.ticket.advance(now, self.attempts.pace);
-            let is_behind = matches!(view, View::Behind(_));
+            let view = self.ticket.advance(now, self.attempts.longest_delay);
+            let is_behind = matches!(view, Position::Behind(_));
             if is_behind && let Some(took) = self.ticket.attempt_time() {
-                self.attempts.learn(took);
+                self.attempts.record_duration(took);
             }
-            let pause = self.attempts.pause(view, now, &|most| nodes.draw_time(most));
+            let pause = self.attempts.pause(view, now, &|max| nodes.random_delay(max));
             let Pause::Wait(until) = pause else {
                 if is_behind {
                     self.skip_final_attempt(now)?;
                 }
                 break false;
             };
-            let turn = pin!(within(&**nodes.runtime(), until - now, self.ticket.turn()));
-            if view != View::First {
+            let turn = pin!(within(&**nodes.runtime(), until - now, self.ticket.wait_for_turn()));
+            if view != Position::First {
                 turn.await;
                 continue;
             }
-            match select(reported.as_mut(), turn).await {
+            match select(released.as_mut(), turn).await {
                 Either::Left((true, _)) => break true,
-                Either::Left((false, _)) => self.attempts.without_reports(nodes.now()),
+                Either::Left((false, _)) => self.attempts.reset_backoff(nodes.now()),
                 Either::Right(_) => {}
             }
         };
-        self.again(was_told);
+        self.start_next_attempt(was_notified);
         Ok(())
     }
 
-    /// Fails with the line's known refusal if another call has just made a final attempt.
+    /// Fails with the queue's last known refusal if another call has just made a final attempt. This keeps
+    /// many calls that time out together from overloading the nodes.
     fn skip_final_attempt(&self, now: Instant) -> Result<(), Error> {
         let Some(known) = self.ticket.instead_of_final_attempt(now, self.attempts.node_timeout) else {
             return Ok(());
         };
         let error =
-            LostRound { attempts: self.attempts.made, ..known }.into_acquire_error(&self.terms.resources);
-        Err(error.refused(Refusal { is_own: self.ticket.is_held(now), ..Refusal::default() }))
+            FailedRound { attempts: self.attempts.made, ..known }.into_acquire_error(&self.params.resources);
+        Err(error.with_refusal(Refusal { is_held_locally: self.ticket.is_held(now), ..Refusal::default() }))
     }
 
-    /// Waits for an event for so long, and for half of the time of the call at most.
-    async fn briefly(&mut self, longest: Duration, event: impl Future<Output = ()> + Send) {
-        within(&**self.nodes.runtime(), longest.min(self.attempts.left(self.nodes.now()) / 2), event).await;
-        self.again(false);
+    /// Waits for `event` for at most `longest`, without using up a retry. The wait takes at most half of the
+    /// call's remaining time, so that there is still time for the attempt.
+    async fn wait_briefly(&mut self, longest: Duration, event: impl Future<Output = ()> + Send) {
+        within(&**self.nodes.runtime(), longest.min(self.attempts.time_left(self.nodes.now()) / 2), event)
+            .await;
+        self.start_next_attempt(false);
     }
 
-    /// Another attempt begins now, and the calls behind this one wait for its end.
-    fn again(&mut self, was_told: bool) {
-        (self.begun, self.was_told) = (self.nodes.now(), was_told);
-        self.ticket.stay(self.begun + self.attempts.node_timeout + GRACE);
+    /// Marks the start of the next attempt, and tells the calls behind this one how long to wait for its result.
+    fn start_next_attempt(&mut self, was_notified: bool) {
+        (self.attempt_start, self.was_notified) = (self.nodes.now(), was_notified);
+        self.ticket.block_others_until(self.attempt_start + self.attempts.node_timeout + GRACE);
     }
 
-    /// Waits until the names may be free, after a round that was lost to this holder.
+    /// Waits for a release notification or for the end of the retry delay. `holder` is what the failed
+    /// attempt showed about the lock's holder.
     async fn until_free(
         &mut self,
         rollback: Rollback,
-        lost: &LostRound,
+        failed: &FailedRound,
         holder: Holder,
     ) -> Result<(), Error> {
-        let (nodes, terms, token) = (self.nodes, self.terms, rollback.token());
+        let (nodes, params, token) = (self.nodes, self.params, rollback.token());
         rollback.begin().await;
-        let refused = lost.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
-        // For each refusal, whether it names readers, if it names anybody.
+        let refused = failed.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
+        // For each refusal, this records whether readers hold the key, or `None` if the node did not say.
         let readers: Vec<_> = refused.map(|reply| reply.holder.map(HolderPrefix::is_shared)).collect();
-        let may_be_read = readers.iter().any(|are| *are != Some(false)) && nodes.check_sharing().is_ok();
-        if may_be_read && !terms.shared && holder != Holder::Nobody {
-            self.held_back.get_or_insert(token);
-            // They wait until the next attempt has had its answers, and for the TTL at most, as after a
-            // crash.
-            let length = self.attempts.due.saturating_duration_since(self.begun) + MIN_TIMEOUT;
-            self.hold_readers_back(length.min(terms.ttl.get())).await;
+        let may_have_readers =
+            readers.iter().any(|is_shared| *is_shared != Some(false)) && nodes.check_sharing().is_ok();
+        if may_have_readers && !params.shared && holder != Holder::Nobody {
+            self.hold_back_token.get_or_insert(token);
+            // Block new readers until the next attempt has had its replies. The TTL is the limit, so that a
+            // crashed writer blocks them no longer than a crashed holder would.
+            let length = self.attempts.delay_end.saturating_duration_since(self.attempt_start) + MIN_TIMEOUT;
+            self.hold_readers_back(length.min(params.ttl.get())).await;
         }
-        // A holder that stays extends its lock, and so do readers. A call that others overtake needs its
-        // delay.
-        let eager = holder != Holder::Same && self.held_back.is_none();
+        // If the same holder is still there, or readers hold the lock, the next change to the keys is
+        // probably an extension. The watch then verifies a notification before the call retries.
+        let eager = holder != Holder::Same && self.hold_back_token.is_none();
+        // While one client keeps the lock, frequent retries are pointless, so the default retry delay of a
+        // call without a retry count doubles. It returns to normal when the holder changes.
         self.attempts.delays.grow(holder == Holder::Same);
-        let (reports, mut rivals) = (Reports::new(nodes, &terms.resources, terms.fenced), self.rivals);
-        if terms.shared && readers.contains(&Some(true)) && !readers.contains(&Some(false)) {
-            self.wait(reports.until_readers_may()).await?;
+        let (watch, mut contention) =
+            (ReleaseWatch::new(nodes, &params.resources, params.fenced), self.contention);
+        if params.shared && readers.contains(&Some(true)) && !readers.contains(&Some(false)) {
+            // Readers do not block each other, so this reader was refused because a writer is waiting.
+            self.wait(watch.until_readers_admitted()).await?;
         } else {
-            // Where no node has refused, only time helps.
+            // If no node refused, the attempt failed for lack of replies. There is no release to wait for, so
+            // only the retry delay applies.
             self.wait(async {
-                !readers.is_empty() && reports.until_free(&lost.replies, &mut rivals, eager).await
+                !readers.is_empty() && watch.until_free(&failed.replies, &mut contention, eager).await
             })
             .await?;
         }
-        self.rivals = rivals;
+        self.contention = contention;
         Ok(())
     }
 
-    /// Waits until the keys of the last attempt are removed. A call that has waited in vain, or that has a
-    /// note itself, learns more of who kept it out.
-    async fn why_not(&mut self, rollback: Rollback, lost: &LostRound) -> Refusal {
-        let (nodes, terms) = (self.nodes, self.terms);
-        let asks = lost.reason == LossReason::Refused && (terms.note.is_some() || self.attempts.made > 1);
-        let timeout = nodes.timeout(terms.ttl).min(self.attempts.left(nodes.now()));
-        let replies = if asks { &lost.replies[..] } else { &[] };
-        let why = why_refused(nodes, &terms.resources, replies, terms.note.is_some(), timeout);
-        join(self.settle(rollback), why).await.1
+    /// Rolls back the call's last attempt, and finds out who holds the lock for the error message.
+    ///
+    /// Reading the holder costs another request, so it is done only if the call has retried or has a note.
+    async fn explain_refusal(&mut self, rollback: Rollback, failed: &FailedRound) -> Refusal {
+        let (nodes, params) = (self.nodes, self.params);
+        let should_inspect =
+            failed.reason == FailureReason::Refused && (params.note.is_some() || self.attempts.made > 1);
+        let timeout = nodes.timeout(params.ttl).min(self.attempts.time_left(nodes.now()));
+        let replies = if should_inspect { &failed.replies[..] } else { &[] };
+        let why = why_refused(nodes, &params.resources, replies, params.note.is_some(), timeout);
+        join(self.leave_and_roll_back(rollback), why).await.1
     }
 
-    /// Leaves the line, and waits until the keys of a lost attempt are removed.
-    async fn settle(&mut self, rollback: Rollback) {
-        let settled = self.ticket.take().pass_on_behind(rollback.settle(self.nodes));
-        within(&**self.nodes.runtime(), self.attempts.left(self.nodes.now()), settled).await;
+    /// Leaves the wait queue, and waits until the nodes have removed the keys of a failed attempt.
+    async fn leave_and_roll_back(&mut self, rollback: Rollback) {
+        let settled = self.ticket.take().release_and_pass_turn(rollback.until_released(self.nodes));
+        within(&**self.nodes.runtime(), self.attempts.time_left(self.nodes.now()), settled).await;
     }
 }

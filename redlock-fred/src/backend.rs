@@ -1,4 +1,8 @@
-//! The backend: a node over fred.
+//! Defines `FredBackend`, the public type that connects a lock manager to one server through fred.
+//!
+//! The lock protocol and reconnection are implemented by `Node` in `redlock-core`. Each constructor here
+//! gives a `Node` either the caller's client or a function that opens connections, and the backend forwards
+//! all requests to that `Node`.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -18,7 +22,7 @@ use redlock_core::{
 };
 
 use crate::{
-    connection::{Given, connect},
+    connection::{CallerManaged, connect},
     url,
     watch::tracking,
 };
@@ -103,7 +107,7 @@ impl FredBackend {
     /// lock in database 0, and two programs that lock in different databases do not exclude each other. The
     /// error never quotes the URL, so it cannot leak a password.
     pub fn open(url: &str) -> Result<Self, OpenError> {
-        Ok(Self::with(url::config(url)?))
+        Ok(Self::from_config(url::config(url)?))
     }
 
     /// Creates a node for the server of an existing fred [`Client`].
@@ -130,7 +134,7 @@ impl FredBackend {
     /// the client has chosen with `SELECT`.
     #[must_use]
     pub fn from_client(client: &Client) -> Self {
-        Self::with(client.client_config())
+        Self::from_config(client.client_config())
     }
 
     /// Creates a node that sends its requests over the connection of `client`, which you manage.
@@ -178,14 +182,16 @@ impl FredBackend {
     pub fn over(client: Client) -> Self {
         let name = url::name(&client.client_config());
         let leads_to = if client.is_clustered() { LeadsTo::Cluster } else { LeadsTo::Unknown };
-        Self { node: Arc::new(Node::over(Given::new(client), leads_to)), name }
+        Self { node: Arc::new(Node::over(CallerManaged::new(client), leads_to)), name }
     }
 
-    fn with(mut config: Config) -> Self {
-        // The one attempt to connect reports its failure.
+    /// Creates a backend that opens its own connections with `config`.
+    fn from_config(mut config: Config) -> Self {
+        // Make fred report a failed connection attempt instead of retrying, because the core decides when to
+        // reconnect.
         config.fail_fast = true;
-        let (name, there) = (url::name(&config), config.clone());
-        let connect = Arc::new(move || -> BoxFuture<_> { Box::pin(connect(there.clone())) });
+        let (name, connect_config) = (url::name(&config), config.clone());
+        let connect = Arc::new(move || -> BoxFuture<_> { Box::pin(connect(connect_config.clone())) });
         let node = if config.server.is_clustered() {
             Node::cluster(connect)
         } else {
@@ -197,7 +203,7 @@ impl FredBackend {
     /// Creates a node by calling [`FredBackend::from_client`]. This function never returns an error.
     #[deprecated(note = "use `from_client`, which cannot fail")]
     #[doc(hidden)]
-    #[allow(clippy::missing_errors_doc, clippy::needless_pass_by_value, reason = "it was released like this")]
+    #[allow(clippy::missing_errors_doc, clippy::needless_pass_by_value, reason = "kept for compatibility")]
     pub fn new(client: Client) -> FredResult<Self> {
         Ok(Self::from_client(&client))
     }
@@ -221,8 +227,8 @@ impl FredBackend {
     }
 }
 
-// The core's `Node` implements every operation, so each method forwards to it. A method that was left out would
-// silently fall back to the trait's default and disable a feature, which the lint below prevents.
+// The core's `Node` implements every operation, so each method forwards to it. If a method were missing here,
+// the trait's default would silently disable that feature. The lint makes a missing method an error.
 #[deny(clippy::missing_trait_methods)]
 #[async_trait]
 impl LockBackend for FredBackend {

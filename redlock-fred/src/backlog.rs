@@ -14,39 +14,45 @@ use bytes::Bytes;
 use fred::{types::Value, util::redis_keyslot};
 use redlock_core::{BackendError, BackendErrorKind};
 
-/// The requests that have timed out, but that fred still keeps. Clones share the count.
+/// Counts the requests that have timed out but that fred still keeps in memory. Clones share the count.
 #[derive(Clone, Default)]
 pub(crate) struct Backlog(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
+    /// The number of requests in the backlog, across all hash slots.
     total: usize,
-    /// The number of requests in each hash slot. A standalone server has only the slot 0.
+    /// The number of backlogged requests in each hash slot. All requests to a standalone server count as slot
+    /// 0.
     slots: BTreeMap<u16, usize>,
-    /// While the backlog is full, this is when the last probe was sent, and the pause before the next one.
+    /// The time of the last probe, and the pause before the next probe. A probe is a request that is sent
+    /// although the backlog is full. This field is `None` while the backlog has room.
     probe: Option<(Instant, Duration)>,
 }
 
-/// A request whose reply is still wanted. Once this is dropped, the request is part of the backlog until
-/// fred drops it too.
-pub(crate) struct Awaited(Arc<Request>);
+/// A guard that is held while a request's reply is awaited. Dropping the guard adds the request to the
+/// backlog, where it stays until fred has dropped the request too.
+pub(crate) struct ReplyGuard(Arc<Request>);
 
+/// A request that is shared by its `ReplyGuard` and by fred. It leaves the backlog when both have dropped it.
 struct Request {
     backlog: Backlog,
     slot: u16,
     key: Bytes,
 }
 
-/// Owns the bytes of a request's key, which is how the backlog learns that fred has dropped the request.
+/// Owns the bytes of the key that is passed to fred. fred drops the key together with the request, which is
+/// how the backlog learns that the request's memory has been freed.
 struct KeyOwner(Arc<Request>);
 
 impl Backlog {
-    /// Admits a request, and replaces its `key` with an equal value that tracks how long fred keeps it.
+    /// Checks that a request may be sent, and replaces its `key` with an equal value that reveals when fred
+    /// drops the request.
     ///
     /// # Errors
     ///
-    /// Fails if the backlog is full. The request must not be sent then.
-    pub(crate) fn admit(&self, key: &mut Value, is_cluster: bool) -> Result<Awaited, BackendError> {
+    /// Returns an error if the backlog is full. The caller must not send the request in that case.
+    pub(crate) fn admit(&self, key: &mut Value, is_cluster: bool) -> Result<ReplyGuard, BackendError> {
         let bytes = key.clone().into_bytes().unwrap_or_default();
         let slot = if is_cluster { redis_keyslot(&bytes) } else { 0 };
         if !self.state().admits(slot, Instant::now()) {
@@ -56,7 +62,7 @@ impl Backlog {
         }
         let request = Arc::new(Request { backlog: self.clone(), slot, key: bytes });
         *key = Value::Bytes(Bytes::from_owner(KeyOwner(request.clone())));
-        Ok(Awaited(request))
+        Ok(ReplyGuard(request))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -65,14 +71,17 @@ impl Backlog {
 }
 
 impl State {
+    /// Returns whether a request for `slot` may be sent at the time `now`.
     fn admits(&mut self, slot: u16, now: Instant) -> bool {
-        // A Cluster's healthy masters have no backlog in their slots, so they remain available.
+        // Even a full backlog blocks only the slots that have unanswered requests, so that the healthy
+        // masters of a Cluster remain available.
         if self.total < LIMIT || !self.slots.contains_key(&slot) {
             return true;
         }
-        // If the server's host is reset, only a write reveals that the connection is dead. An occasional
-        // request is therefore sent as a probe. Doubling the pause limits the probes to 25 in a year.
-        let (last, pause) = self.probe.get_or_insert((now, FIRST_PAUSE));
+        // If the server's host has rebooted, the client only finds out that the connection is dead by writing
+        // to it. Let an occasional request through as a probe. The pause doubles each time, so that the
+        // probes add at most 25 requests to the backlog in a year.
+        let (last, pause) = self.probe.get_or_insert((now, FIRST_PROBE_PAUSE));
         let is_due = now.saturating_duration_since(*last) >= *pause;
         if is_due {
             (*last, *pause) = (now, pause.saturating_mul(2));
@@ -97,7 +106,7 @@ impl State {
     }
 }
 
-impl Drop for Awaited {
+impl Drop for ReplyGuard {
     fn drop(&mut self) {
         self.0.backlog.state().add(self.0.slot);
     }
@@ -117,7 +126,8 @@ impl AsRef<[u8]> for KeyOwner {
 
 /// The size of the backlog at which a node stops sending. Each request takes about 1 kB.
 const LIMIT: usize = 1_024;
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// How long a node with a full backlog waits before it sends the first probe.
+const FIRST_PROBE_PAUSE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {

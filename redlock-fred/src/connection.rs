@@ -1,4 +1,9 @@
-//! The connections of fred, as the core uses them.
+//! Opens fred connections, and implements the core's `ClientConnection` trait for them.
+//!
+//! `Connection` wraps a client that this crate has created, and `CallerManaged` wraps a client that belongs
+//! to the caller. A lock command that is sent late or twice can leave a key that blocks other clients. Each
+//! command therefore carries options that stop fred from resending it after a disconnect, or sending it after
+//! its timeout.
 
 use std::{
     future::poll_fn,
@@ -30,26 +35,28 @@ use tokio::{
 
 use crate::{
     backlog::Backlog,
-    error::{classify, classify_setup, error_line, is_broken, not_connected},
+    error::{classify, classify_connect_error, classify_setup, error_line, is_broken},
 };
 
-/// A connection to a node.
+/// A shared handle to a connection that this crate has opened.
 #[derive(Clone)]
 pub(crate) struct Connection(pub(crate) Arc<Connected>);
 
-/// A client that has been connected, and the task that drives it. It does not reconnect: what is in its
-/// queues when the connection breaks is discarded with it, and cannot be sent later.
+/// A connected fred client and the background task that drives it.
+///
+/// The client never reconnects. When the connection breaks, the core opens a new client. The commands that
+/// are still queued in the old client are discarded, so they cannot be sent late.
 pub(crate) struct Connected {
     client: Client,
-    router: Router,
-    /// Closed when that task has ended. A command without a reply by then never gets one.
+    router: RouterTask,
+    /// A channel that closes when fred's task ends. A command that has no reply by then will never get one.
     ended: Receiver<()>,
 }
 
-/// fred's task, which would keep the client alive.
-struct Router(AbortHandle);
+/// Aborts fred's background task when dropped. The task would otherwise keep the client alive forever.
+struct RouterTask(AbortHandle);
 
-/// A command with its arguments, for fred.
+/// A command whose arguments have been converted into fred's values.
 pub(crate) struct Packed {
     name: &'static str,
     arguments: Vec<Value>,
@@ -64,8 +71,8 @@ impl ClientConnection for Connection {
         Packed { name: command.name(), arguments: to_arguments(command), first_key: command.first_key() }
     }
 
-    fn send(&mut self, packed: Packed, timeout: Duration) -> impl Future<Output = Sent> + Send {
-        Sending::new(Box::pin(self.0.clone().attend(packed, timeout)), timeout)
+    fn send(&mut self, packed: Packed, timeout: Duration) -> impl Future<Output = SendResult> + Send {
+        Sending::new(Box::pin(self.0.clone().send_and_wait(packed, timeout)), timeout)
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {
@@ -77,33 +84,33 @@ impl ClientConnection for Connection {
     }
 }
 
-/// A client of the user, who has connected it, or will.
+/// A client that the caller passed to `FredBackend::over`. The caller is responsible for connecting it.
 #[derive(Clone)]
-pub(crate) struct Given {
+pub(crate) struct CallerManaged {
     client: Client,
     backlog: Backlog,
 }
 
-impl Given {
+impl CallerManaged {
     pub(crate) fn new(client: Client) -> Self {
         Self { client, backlog: Backlog::default() }
     }
 }
 
-impl ClientConnection for Given {
+impl ClientConnection for CallerManaged {
     type Packed = Packed;
 
-    fn pack(given: &Command<'_>) -> Packed {
-        Connection::pack(given)
+    fn pack(command: &Command<'_>) -> Packed {
+        Connection::pack(command)
     }
 
-    async fn send(&mut self, mut packed: Packed, timeout: Duration) -> Sent {
+    async fn send(&mut self, mut packed: Packed, timeout: Duration) -> SendResult {
         let key = packed.arguments.get_mut(packed.first_key);
-        let awaited = key.map(|key| self.backlog.admit(key, self.client.is_clustered())).transpose()?;
-        let command = command(&self.client, packed, timeout);
+        let reply_guard = key.map(|key| self.backlog.admit(key, self.client.is_clustered())).transpose()?;
+        let command = send_command(&self.client, packed, timeout);
         let command = async move {
             let reply = command.await;
-            drop(awaited);
+            drop(reply_guard);
             reply
         };
         Sending::new(Box::pin(command), timeout).await
@@ -114,37 +121,43 @@ impl ClientConnection for Given {
     }
 }
 
-/// Connects to what the configuration leads to.
+/// Connects to the server, Cluster or Sentinel-monitored master that `config` describes.
 pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> {
-    let why_not =
-        if config.server.is_centralized() && !config.uses_tls() { not_connected } else { classify_setup };
-    let (start, step) = (Instant::now(), first_step(&config));
-    let mut connected = Connected::new(client(config.clone(), step)).await;
-    // No server was fast enough, so the line or a name server is slow.
-    if connected.is_err() && start.elapsed() >= step {
-        connected = Connected::new(client(config, SLOW_STEP)).await;
+    let classify_error = if config.server.is_centralized() && !config.uses_tls() {
+        classify_connect_error
+    } else {
+        classify_setup
+    };
+    let (start, step_timeout) = (Instant::now(), first_step_timeout(&config));
+    let mut connected = Connected::new(build_client(config.clone(), step_timeout)).await;
+    // If the attempt timed out, no server was fast enough. The network or DNS is probably slow, so try again
+    // with a longer timeout.
+    if connected.is_err() && start.elapsed() >= step_timeout {
+        connected = Connected::new(build_client(config, SLOW_STEP_TIMEOUT)).await;
     }
-    connected.map(|connected| Connection(Arc::new(connected))).map_err(why_not)
+    connected.map(|connected| Connection(Arc::new(connected))).map_err(classify_error)
 }
 
 impl Connected {
-    /// Connects. fred waits for a reply of the server before it uses a connection.
+    /// Connects `client`, and returns once the server has replied to fred's handshake.
     pub(crate) async fn new(client: Client) -> FredResult<Self> {
         let (mut task, mut router) = (None, None);
         tokio::select! {
-            // fred tells who waits already.
+            // fred notifies only the tasks that are already waiting, so poll `wait_for_connect` before the
+            // second branch starts connecting.
             biased;
             connected = client.wait_for_connect() => connected?,
             ended = async {
                 let task = task.insert(client.connect());
-                router = Some(Router(task.abort_handle()));
+                router = Some(RouterTask(task.abort_handle()));
                 task.await
             } => {
-                ended.map_err(why_ended)??;
+                ended.map_err(from_join_error)??;
                 return Err(Error::new(ErrorKind::IO, "Connection closed."));
             }
         }
-        let (task, router) = task.zip(router).expect("fred has connected");
+        let (task, router) =
+            task.zip(router).expect("the client connects only after its task has been started");
         let (alive, ended) = watch::channel(());
         tokio::spawn(async move {
             drop(task.await);
@@ -153,14 +166,15 @@ impl Connected {
         Ok(Self { client, router, ended })
     }
 
-    /// Closed when the connection has ended.
+    /// Returns a channel that closes when the connection ends.
     pub(crate) fn ended(&self) -> Receiver<()> {
         self.ended.clone()
     }
 
-    /// Sends a command, and keeps the connection until the reply.
-    async fn attend(self: Arc<Self>, packed: Packed, timeout: Duration) -> FredResult<Value> {
-        let (mut ended, mut command) = (self.ended(), pin!(command(&self.client, packed, timeout)));
+    /// Sends a command and waits for its reply, or fails if the connection ends first. The future owns an
+    /// `Arc` of the connection, so that the connection is not dropped while the command is in flight.
+    async fn send_and_wait(self: Arc<Self>, packed: Packed, timeout: Duration) -> FredResult<Value> {
+        let (mut ended, mut command) = (self.ended(), pin!(send_command(&self.client, packed, timeout)));
         let mut ended = pin!(ended.changed());
         poll_fn(|cx| match command.as_mut().poll(cx) {
             Poll::Ready(reply) => Poll::Ready(reply),
@@ -172,59 +186,66 @@ impl Connected {
     }
 }
 
-/// A task of fred panics where it can do no better: on a runtime without network, for example.
-fn why_ended(error: JoinError) -> Error {
+/// Converts the failure of fred's task into an error. A panic counts as a configuration error, because fred
+/// panics if it cannot work at all, for example on a runtime without I/O.
+fn from_join_error(error: JoinError) -> Error {
     if error.is_panic() { Error::new(ErrorKind::Config, error.to_string()) } else { error.into() }
 }
 
-impl Drop for Router {
+impl Drop for RouterTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// A command that is put into the client's queue by the first poll.
-fn command(
+/// Returns a future that adds the command to the client's queue when it is first polled, and then waits for
+/// the reply.
+fn send_command(
     client: &Client,
     packed: Packed,
     timeout: Duration,
 ) -> impl Future<Output = FredResult<Value>> + Send + 'static {
     let options = Options {
-        // In a Cluster a second attempt, for a server that answers MOVED and so has not executed the first.
+        // Send the command only once. A Cluster needs a second attempt to follow a `MOVED` reply, which is
+        // safe because the first server has not executed the command.
         max_attempts: Some(if client.is_clustered() { 2 } else { 1 }),
-        // After ASK, fred returns to the same server. If it runs out of attempts there, it ends the whole
-        // client; if it runs out of redirections, only the command fails.
+        // After an `ASK` reply, fred retries on the same server. Make it run out of redirections first, which
+        // fails only this command. Running out of attempts there would shut down the whole client.
         max_redirections: Some(1),
-        // Removes the command from the queue if it has not been sent by then. Nothing else does.
-        timeout: Some(timeout.min(LONGEST)),
-        // Never resent after the connection is lost, nor kept for the next connection.
+        // This timeout is the only way to make fred discard a queued command that it has not sent yet.
+        timeout: Some(timeout.min(MAX_COMMAND_TIMEOUT)),
+        // If the connection is lost, fail the command instead of keeping it for the next connection.
         fail_fast: true,
-        // fred does not look for it in a custom command.
+        // Tell fred which argument determines the hash slot, because it cannot find the key in a custom
+        // command.
         cluster_hash: Some(ClusterHash::Offset(packed.first_key)),
         ..Options::default()
     };
     let client = client.with_options(&options);
-    // The only way of fred to run a script that respects the options.
+    // Use a custom command, because fred's own methods for running scripts ignore the options above.
     let command = CustomCommand::new_static(packed.name, ClusterHash::FirstKey, false);
     async move {
         if timeout.is_zero() {
-            // fred reads that as "wait forever".
+            // Fail without calling fred, which would treat a zero timeout as no timeout.
             return Err(Error::new(ErrorKind::Timeout, "Not sent before the deadline."));
         }
         client.custom::<Value, Value>(command, packed.arguments).await
     }
 }
 
-/// A command under way. When its caller leaves, it goes on in a task, so that its timeout takes effect.
+/// A future for a command in flight.
+///
+/// fred enforces a command's timeout only while the command's future is polled. If the caller drops this
+/// future early, the command therefore moves to a background task, so that it still times out.
 struct Sending {
-    /// In a box from the start, as fred's future is large.
+    /// fred's future, or `None` once it has completed. It is boxed because it is large and expensive to move.
     command: Option<BoxFuture<FredResult<Value>>>,
     timeout: Duration,
-    /// That of the first poll.
+    /// The runtime on which this future was first polled. `Drop` spawns the background task there.
     runtime: Option<Handle>,
 }
 
-type Sent = Result<server::Value, BackendError>;
+type SendResult = Result<server::Value, BackendError>;
 
 impl Sending {
     fn new(command: BoxFuture<FredResult<Value>>, timeout: Duration) -> Self {
@@ -233,9 +254,9 @@ impl Sending {
 }
 
 impl Future for Sending {
-    type Output = Sent;
+    type Output = SendResult;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Sent> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<SendResult> {
         self.runtime = self.runtime.take().or_else(|| Handle::try_current().ok());
         if self.runtime.is_none() {
             return Poll::Ready(Err(BackendError::new(
@@ -243,7 +264,7 @@ impl Future for Sending {
                 "the request was polled outside a tokio runtime, but fred runs only on tokio",
             )));
         }
-        // Taken out while it is polled: one that has panicked is never polled again.
+        // Take the future out while polling it. If it panics, `Drop` then cannot spawn it and poll it again.
         let Some(mut command) = self.command.take() else { return Poll::Pending };
         let reply = command.as_mut().poll(cx);
         if reply.is_pending() {
@@ -261,11 +282,12 @@ impl Drop for Sending {
     }
 }
 
+/// Converts the arguments of `command` into fred's values.
 pub(crate) fn to_arguments(command: &Command<'_>) -> Vec<Value> {
     let (mut arguments, mut script) = (Vec::with_capacity(command.len()), command.script());
     command.for_each_argument(|argument| {
         arguments.push(match (argument, script.take()) {
-            // Without a copy of its text.
+            // The script is the first argument. Pass it as a static string to avoid copying it.
             (_, Some(script)) => Value::from_static_str(script),
             (Argument::Text(text), _) => Value::from(text),
             (Argument::Side(key), _) => Value::from(key.to_string()),
@@ -275,6 +297,8 @@ pub(crate) fn to_arguments(command: &Command<'_>) -> Vec<Value> {
     arguments
 }
 
+/// Converts fred's result for a command into the core's types. An error reply from the server becomes a
+/// `Value::Error`, so that the core can classify it. `timeout` is only used to report a timeout.
 pub(crate) fn receive(reply: FredResult<Value>, timeout: Duration) -> Result<server::Value, BackendError> {
     match reply {
         Ok(reply) => Ok(to_value(reply)),
@@ -298,29 +322,35 @@ fn to_value(reply: Value) -> server::Value {
     }
 }
 
-/// The time for each step of connecting. One of several servers that hangs must not keep the others waiting.
-pub(crate) fn first_step(config: &Config) -> Duration {
-    if config.server.is_centralized() { LONGEST_STEP } else { PATIENCE / 2 }
+/// Returns the timeout for each step (connecting, logging in) of the first connection attempt.
+///
+/// With a Cluster or Sentinels, the timeout is short, so that one hung server leaves time to try the others.
+/// A single server has no alternative, so only the core's timeout limits the attempt.
+pub(crate) fn first_step_timeout(config: &Config) -> Duration {
+    if config.server.is_centralized() { SINGLE_SERVER_STEP_TIMEOUT } else { CORE_CONNECT_TIMEOUT / 2 }
 }
 
-/// A client with the options that a lock needs, and this time for each step of connecting.
-pub(crate) fn client(config: Config, step: Duration) -> Client {
-    let keep_alive = TcpKeepalive::new().with_time(PROBE);
-    // By default, the kernel asks an idle host that has vanished again only after more than a minute.
+/// Creates an unconnected client with the TCP options that locks need. `step_timeout` applies separately to
+/// connecting and to each handshake command.
+pub(crate) fn build_client(config: Config, step_timeout: Duration) -> Client {
+    let keep_alive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
+    // By default, the kernel waits more than a minute before it repeats an unanswered keepalive probe.
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos", windows))]
-    let keep_alive = keep_alive.with_interval(PROBE);
+    let keep_alive = keep_alive.with_interval(KEEPALIVE_INTERVAL);
     let connection = ConnectionConfig {
-        connection_timeout: step,
-        internal_command_timeout: step,
+        connection_timeout: step_timeout,
+        internal_command_timeout: step_timeout,
         tcp: TcpConfig {
-            // Each request is small and nothing follows it.
+            // Disable Nagle's algorithm. Requests are small and the client waits for their replies, so
+            // holding them back for more data would only add latency.
             nodelay: Some(true),
             keepalive: Some(keep_alive),
-            // The kernel discards what it could not deliver for so long, with the connection. Otherwise it
-            // would deliver every acquire of a network cut when the network heals: each was given up long
-            // ago, and would hold its keys for a whole TTL.
+            // Make the kernel close the connection and discard its data if the server does not acknowledge
+            // the data in time. Otherwise the kernel would deliver old acquires when a network partition
+            // heals. The client gave up on them long ago, so their keys would block other clients for a whole
+            // TTL.
             #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-            user_timeout: Some(SILENCE),
+            user_timeout: Some(USER_TIMEOUT),
             ..TcpConfig::default()
         },
         ..ConnectionConfig::default()
@@ -328,18 +358,21 @@ pub(crate) fn client(config: Config, step: Duration) -> Client {
     Client::new(config, None, Some(connection), None)
 }
 
-/// How long the core waits for a connection. fred has a time for each step: reaching the server, and the
-/// login.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// For servers that are all slow. A name server that is down costs 5 s.
-const SLOW_STEP: Duration = Duration::from_secs(10);
-/// Longer than the core lets an attempt go on.
-const LONGEST_STEP: Duration = Duration::from_secs(60);
-/// How often the kernel asks the other side of an idle connection whether it is there.
-const PROBE: Duration = Duration::from_secs(1);
-/// How long the other side's kernel may be silent before the connection counts as broken. One probe may be
-/// lost.
+/// How long the core lets requests wait for a connection. This limit covers both connecting and logging in,
+/// whereas fred applies its timeout to each of those steps separately.
+const CORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for each connection step after the first attempt has timed out. It leaves room for the 5 s
+/// that a lookup loses when a DNS server is down.
+const SLOW_STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for each step of connecting to a single server. It is longer than the core lets an attempt
+/// run, so the core's timeout always expires first.
+const SINGLE_SERVER_STEP_TIMEOUT: Duration = Duration::from_secs(60);
+/// The idle time before the first TCP keepalive probe, and the interval between probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the server's host may leave data or keepalive probes unacknowledged before the kernel closes the
+/// connection (`TCP_USER_TIMEOUT`). This is long enough to tolerate one lost probe.
 #[cfg(any(target_os = "android", target_os = "fuchsia", target_os = "linux"))]
-const SILENCE: Duration = Duration::from_millis(2_500);
-/// Longer than any wait for a reply, and short enough to be added to an instant.
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+const USER_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// The longest command timeout that is passed to fred. One year is longer than any real wait for a reply, but
+/// does not overflow when it is added to an `Instant`.
+const MAX_COMMAND_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -1,15 +1,21 @@
-//! The class of each error of fred and of the server.
+//! Converts fred errors into the core's `BackendError`.
+//!
+//! The kind of a `BackendError` tells the lock manager whether a request may have taken effect and whether a
+//! retry can help. fred uses one type for its own errors and for the server's error replies. This module
+//! tells them apart, passes the replies to the core for classification, and classifies fred's own errors
+//! itself.
 
 use fred::error::{Error, ErrorKind};
 use redlock_core::{BackendError, BackendErrorKind, redis as server};
 
+/// Converts a fred error into a `BackendError` of the appropriate kind.
 pub(crate) fn classify(error: Error) -> BackendError {
     if let Some(line) = error_line(&error) {
-        let mut said = server::classify(line);
-        if line.trim_start().starts_with(SHARED) {
-            said.kind = BackendErrorKind::Indeterminate;
+        let mut classified = server::classify(line);
+        if line.trim_start().starts_with(CLUSTER_DOWN) {
+            classified.kind = BackendErrorKind::Indeterminate;
         }
-        return said.into();
+        return classified.into();
     }
     if let Some(remedy) = server::certificate_remedy(error.details()) {
         return BackendError::new(BackendErrorKind::Rejected, format!("TLS failed ({remedy})"))
@@ -19,30 +25,31 @@ pub(crate) fn classify(error: Error) -> BackendError {
         ErrorKind::Config | ErrorKind::Url | ErrorKind::InvalidArgument => {
             (BackendErrorKind::Rejected, "the fred client's configuration is invalid")
         }
-        // In the handshake: nothing was executed, and nothing will be until one of the certificates changes.
+        // The TLS handshake failed, so the server executed nothing. Retrying cannot help until a certificate
+        // is replaced.
         #[cfg(feature = "rustls")]
         ErrorKind::IO | ErrorKind::Tls if server::refuses_certificate(error.details()) => (
             BackendErrorKind::Rejected,
             "TLS failed (check the CA, the host name and the client certificate)",
         ),
-        // rustls has read something else than TLS.
+        // rustls reports `InvalidContentType` when the bytes that it receives are not TLS.
         #[cfg(feature = "rustls")]
         ErrorKind::IO | ErrorKind::Tls if error.details().contains("InvalidContentType") => (
             BackendErrorKind::Indeterminate,
             "the server does not use TLS on this port (use a `redis://` URL)",
         ),
-        // The last server redirected the request, so it has not executed it.
+        // Every server that received the request redirected it, so the request was not executed.
         ErrorKind::Routing if error.details() == "Too many redirections." => (
             BackendErrorKind::Transient,
             "the keys are being moved to another server of the Cluster (try again later)",
         ),
-        // Unknown errors count as the worst case: the request may have been executed.
+        // Assume the worst for any other error: the server may have executed the request.
         _ => (BackendErrorKind::Indeterminate, "connection failed"),
     };
     BackendError::new(kind, message).with_source(error)
 }
 
-/// The class of an error that prevented a connection.
+/// Converts an error that occurred during connection setup, before any lock request was sent.
 pub(crate) fn classify_setup(error: Error) -> BackendError {
     match error_line(&error) {
         Some(line) => server::classify_setup(line).into(),
@@ -50,32 +57,39 @@ pub(crate) fn classify_setup(error: Error) -> BackendError {
     }
 }
 
-/// Why there is no connection. fred names the ways in which a server closes one differently, but not those in
-/// which it cannot be reached.
-pub(crate) fn not_connected(error: Error) -> BackendError {
+/// Converts the error of a failed connection attempt, and marks it as `disconnected` if the server seems to
+/// have closed the connection.
+///
+/// fred reports a closed connection in many different ways, but an unreachable server as a timeout or a
+/// refused connection. Any other unexplained error is therefore treated as a closed connection.
+pub(crate) fn classify_connect_error(error: Error) -> BackendError {
     let is_unreachable = matches!(error.kind(), ErrorKind::Timeout)
         || matches!(error.kind(), ErrorKind::IO) && error.details().contains("efused");
-    let found = classify_setup(error);
-    if found.kind() == BackendErrorKind::Indeterminate && !is_unreachable {
-        return found.disconnected();
+    let classified = classify_setup(error);
+    if classified.kind() == BackendErrorKind::Indeterminate && !is_unreachable {
+        return classified.disconnected();
     }
-    found
+    classified
 }
 
-/// Whether this is the end of a connection. All commands in flight then fail with the same error.
+/// Returns whether `error` means that the connection has ended. fred then fails all commands in flight with
+/// the same error.
 pub(crate) fn is_broken(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::IO | ErrorKind::Canceled | ErrorKind::Parse | ErrorKind::Protocol)
-        || error.details().trim_start().starts_with(SHARED)
+        || error.details().trim_start().starts_with(CLUSTER_DOWN)
         || ["Failed to route command.", "Failed to send command to router."].contains(&error.details())
 }
 
-/// The error line of a server, or `None` for an error of fred itself. fred keeps the server's line as it was.
-/// A line without a code that fred knows has the kind `Unknown`, as do some errors of fred itself, which say
-/// as little.
+/// Returns the text of the server's error reply, or `None` if the error comes from fred itself.
+///
+/// fred keeps the text of a reply unchanged, so most replies can be recognized by their uppercase error code.
+/// A reply that fred does not recognize has the kind `Unknown`. Some of fred's own errors have that kind too,
+/// and are treated as replies. Nothing is lost by that, because neither kind of error reveals whether the
+/// request was executed.
 pub(crate) fn error_line(error: &Error) -> Option<&str> {
     let line = error.details();
     if line == "No response!" {
-        // fred's text for an empty line.
+        // fred substitutes this text when the server's error reply is empty.
         return Some("");
     }
     let code = line.split(' ').next().unwrap_or_default();
@@ -83,9 +97,10 @@ pub(crate) fn error_line(error: &Error) -> Option<&str> {
     (has_code || *error.kind() == ErrorKind::Unknown).then_some(line)
 }
 
-/// The code with which fred closes a connection. fred then fails every request in flight with it, also those
-/// that the server has executed or will execute.
-const SHARED: &str = "CLUSTERDOWN";
+/// The error code that makes fred close the connection and fail every request in flight with the same error.
+/// The server may have executed some of those requests, or may still do so, so their outcome is
+/// indeterminate.
+const CLUSTER_DOWN: &str = "CLUSTERDOWN";
 
 #[cfg(test)]
 mod tests {
@@ -93,13 +108,14 @@ mod tests {
 
     use super::*;
 
-    /// A server's line. fred gives most lines the kind `Unknown`; of the others the kind does not matter.
-    fn of_server(line: &str) -> BackendError {
+    /// Classifies `line` as an error reply from a server. It uses the kind `Unknown`, which fred gives to
+    /// most replies. A separate test covers the other kinds.
+    fn classify_reply(line: &str) -> BackendError {
         classify(Error::new(ErrorKind::Unknown, line.to_owned()))
     }
 
     #[test]
-    fn an_error_line_keeps_its_kind_and_text() {
+    fn error_replies_are_classified_and_keep_their_text() {
         for (line, expected) in [
             ("READONLY You can't write against a read only replica.", BackendErrorKind::Transient),
             ("NOPERM x", BackendErrorKind::Rejected),
@@ -108,17 +124,17 @@ mod tests {
             ("ERR_X y", BackendErrorKind::Indeterminate),
             ("upstream failure", BackendErrorKind::Indeterminate),
         ] {
-            let error = of_server(line);
+            let error = classify_reply(line);
             assert_eq!((error.kind(), error.message()), (expected, line));
         }
-        // What fred makes of an empty line.
-        let error = of_server("No response!");
+        // fred reports an empty error reply as "No response!".
+        let error = classify_reply("No response!");
         let expected = (BackendErrorKind::Indeterminate, "the server sent an empty error message");
         assert_eq!((error.kind(), error.message()), expected);
     }
 
     #[test]
-    fn a_code_counts_whichever_kind_fred_gives_it() {
+    fn server_error_code_takes_precedence_over_fred_error_kind() {
         for (kind, line, expected) in [
             (ErrorKind::Auth, "NOAUTH Authentication required.", BackendErrorKind::Rejected),
             (ErrorKind::InvalidArgument, "WRONGTYPE x", BackendErrorKind::Rejected),
@@ -131,22 +147,22 @@ mod tests {
     }
 
     #[test]
-    fn an_error_that_fred_shares_among_requests_says_nothing_about_one() {
+    fn clusterdown_error_is_indeterminate() {
         for line in ["CLUSTERDOWN The cluster is down", " CLUSTERDOWN", "CLUSTERDOWN"] {
-            let error = of_server(line);
+            let error = classify_reply(line);
             assert_eq!((error.kind(), error.message()), (BackendErrorKind::Indeterminate, line.trim()));
         }
     }
 
     #[test]
-    fn errors_inside_of_scripts_are_found_in_the_text_of_old_servers() {
+    fn script_errors_from_old_servers_are_classified_by_their_inner_code() {
         let line =
             "ERR Error running script (call to f_1b): @user_script:2: WRONGTYPE Operation against a key";
-        assert_eq!(of_server(line).kind(), BackendErrorKind::Rejected);
+        assert_eq!(classify_reply(line).kind(), BackendErrorKind::Rejected);
     }
 
     #[test]
-    fn an_open_outcome_is_indeterminate() {
+    fn io_and_unknown_errors_are_indeterminate() {
         for kind in [
             io::ErrorKind::ConnectionRefused,
             io::ErrorKind::ConnectionReset,
@@ -182,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_that_only_a_person_can_fix_is_rejected() {
+    fn config_and_url_errors_are_classified_as_rejected() {
         for kind in [ErrorKind::Config, ErrorKind::Url] {
             let error = classify(Error::new(kind.clone(), "Invalid client configuration."));
             assert_eq!(error.kind(), BackendErrorKind::Rejected, "{kind:?}");

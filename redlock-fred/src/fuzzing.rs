@@ -1,5 +1,8 @@
-//! What the fuzz targets look into, as fred has no client without a server. It is built for them alone.
-#![allow(missing_docs, clippy::must_use_candidate, reason = "nobody reads about it")]
+//! Exposes the adapter's argument and reply conversions to the fuzz targets.
+//!
+//! A fred client cannot work without a server, so the fuzz targets call these functions directly. This module
+//! is compiled only with `--cfg fuzzing`.
+#![allow(missing_docs, clippy::must_use_candidate, reason = "only the fuzz targets use this module")]
 
 use std::time::Duration;
 

@@ -29,7 +29,8 @@ mod watch;
 pub use fred;
 #[cfg(feature = "conformance")]
 pub use redlock_core::conformance;
-// These are documented in the module `node`. Released programs also import them from the crate root.
+// These types are documented in the `node` module. They remain exported here because existing programs import
+// them from the crate root.
 #[doc(hidden)]
 pub use redlock_core::{
     Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Holder, HolderPrefix,

@@ -1,4 +1,7 @@
 //! Creates a lock manager, or its builder, from a list of server URLs.
+//!
+//! These functions are shortcuts that create one `FredBackend` for each URL and use the caller's tokio
+//! runtime.
 
 use redlock_core::{ConfigError, Redlock, RedlockBuilder, TokioRuntime};
 

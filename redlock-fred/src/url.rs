@@ -1,4 +1,8 @@
-//! Reads URLs by fred, and names nodes.
+//! Parses server URLs, and derives a node's default name from its configuration.
+//!
+//! fred accepts any scheme and silently ignores the parts of a URL that it does not know, so a mistake could
+//! make a node lock in the wrong database. Each URL is therefore checked against a table of supported schemes
+//! and parameters before fred parses it.
 
 use fred::{
     error::Error,
@@ -6,8 +10,10 @@ use fred::{
 };
 use redlock_core::node_url::{OpenError, Path, Scheme, check};
 
-/// The configuration in a URL. fred accepts any scheme, and without a TLS feature it uses plain text for
-/// `rediss`.
+/// Parses `url` into a fred configuration.
+///
+/// Returns an error for a TLS scheme such as `rediss` if TLS support is not compiled in, because fred would
+/// silently connect in plaintext.
 pub(crate) fn config(url: &str) -> Result<Config, OpenError> {
     check(url, &SCHEMES)?;
     let scheme = url.trim_start().split(':').next().unwrap_or_default().to_ascii_lowercase();
@@ -16,16 +22,17 @@ pub(crate) fn config(url: &str) -> Result<Config, OpenError> {
     if tls {
         use fred::rustls::crypto::{CryptoProvider, ring};
 
-        // rustls prefers aws-lc, for its post-quantum algorithms. A program that wants it installs it, and keeps it.
-        #[allow(deprecated, reason = "of rustls 0.23.48 and later")]
+        // rustls recommends aws-lc instead of ring, because aws-lc has post-quantum algorithms. A program
+        // that wants aws-lc can install it first, and this function then leaves it in place.
+        #[allow(deprecated, reason = "rustls deprecates the ring provider since 0.23.48")]
         let provider = ring::default_provider;
-        // rustls panics when it finds none, or two. An error means that another thread was faster, which is
-        // as good.
+        // Without an installed provider, rustls panics unless its Cargo features enable exactly one. Ignore
+        // the error, which only means that another thread has just installed a provider.
         if CryptoProvider::get_default().is_none() {
             let _ = provider().install_default();
         }
     }
-    let config = Config::from_url(url).map_err(|error| refused(&error))?;
+    let config = Config::from_url(url).map_err(|error| to_open_error(&error))?;
     if tls && !config.uses_tls() {
         return Err(OpenError::Client(
             "the URL requires TLS; enable the `rustls` feature of redlock-fred".to_owned(),
@@ -34,26 +41,28 @@ pub(crate) fn config(url: &str) -> Result<Config, OpenError> {
     Ok(config)
 }
 
-fn refused(error: &Error) -> OpenError {
-    let words = match error.details() {
-        // The only text of fred that contains a part of the URL.
-        words if words.starts_with("Invalid host:port") => {
+/// Converts fred's error for an invalid URL into an `OpenError` that does not quote the URL.
+fn to_open_error(error: &Error) -> OpenError {
+    let message = match error.details() {
+        // Replace this message because it quotes a part of the URL, which could contain a password. fred's
+        // other messages do not quote the URL.
+        message if message.starts_with("Invalid host:port") => {
             "each `node` parameter must have the form host:port"
         }
         "Invalid integer string." => {
             "the database number is above 255, or a `node` parameter has an invalid port"
         }
-        words => words,
+        message => message,
     };
-    OpenError::Client(format!("fred does not accept the URL: {words}"))
+    OpenError::Client(format!("fred does not accept the URL: {message}"))
 }
 
-/// What errors call a client: its addresses and database, without credentials.
+/// Returns a node's default name for error messages: its addresses and database, without credentials.
 pub(crate) fn name(config: &Config) -> String {
     let address = |server: Server| match server.port {
-        // A Unix socket.
+        // Port 0 means a Unix socket, whose path is in `host`.
         0 => server.host.to_string(),
-        // A client that was not made from a URL may have this.
+        // Put an IPv6 address in brackets. It can lack them if the configuration was not parsed from a URL.
         port if server.host.contains(':') && !server.host.starts_with('[') => {
             format!("[{}]:{port}", server.host)
         }
@@ -70,6 +79,7 @@ pub(crate) fn name(config: &Config) -> String {
     }
 }
 
+/// The URL forms that are accepted.
 const SCHEMES: [Scheme; 16] = [
     Scheme::new("redis", Path::Database),
     Scheme::new("rediss", Path::Database),
@@ -79,10 +89,10 @@ const SCHEMES: [Scheme; 16] = [
     Scheme::new("rediss-cluster", Path::None).lists(NODE),
     Scheme::new("valkey-cluster", Path::None).lists(NODE),
     Scheme::new("valkeys-cluster", Path::None).lists(NODE),
-    Scheme::new("redis-sentinel", Path::Database).lists(NODE).parameters(OF_SENTINEL),
-    Scheme::new("rediss-sentinel", Path::Database).lists(NODE).parameters(OF_SENTINEL),
-    Scheme::new("valkey-sentinel", Path::Database).lists(NODE).parameters(OF_SENTINEL),
-    Scheme::new("valkeys-sentinel", Path::Database).lists(NODE).parameters(OF_SENTINEL),
+    Scheme::new("redis-sentinel", Path::Database).lists(NODE).parameters(SENTINEL_PARAMETERS),
+    Scheme::new("rediss-sentinel", Path::Database).lists(NODE).parameters(SENTINEL_PARAMETERS),
+    Scheme::new("valkey-sentinel", Path::Database).lists(NODE).parameters(SENTINEL_PARAMETERS),
+    Scheme::new("valkeys-sentinel", Path::Database).lists(NODE).parameters(SENTINEL_PARAMETERS),
     Scheme::new("redis+unix", Path::Socket),
     Scheme::new("rediss+unix", Path::Socket),
     Scheme::new("valkey+unix", Path::Socket),
@@ -90,10 +100,11 @@ const SCHEMES: [Scheme; 16] = [
 ];
 const NODE: &[&str] = &["node"];
 #[cfg(not(feature = "sentinel-auth"))]
-const OF_SENTINEL: &[&str] = &["sentinelServiceName"];
-/// Without its feature, fred ignores the Sentinels' user and password.
+const SENTINEL_PARAMETERS: &[&str] = &["sentinelServiceName"];
+/// The query parameters of a Sentinel URL. The Sentinels' user name and password are accepted only with the
+/// `sentinel-auth` feature, because fred ignores them otherwise.
 #[cfg(feature = "sentinel-auth")]
-const OF_SENTINEL: &[&str] = &["sentinelServiceName", "sentinelUsername", "sentinelPassword"];
+const SENTINEL_PARAMETERS: &[&str] = &["sentinelServiceName", "sentinelUsername", "sentinelPassword"];
 
 #[cfg(test)]
 mod tests {
@@ -103,7 +114,7 @@ mod tests {
     use crate::FredBackend;
 
     #[test]
-    fn a_node_is_named_by_its_address_without_credentials() {
+    fn default_node_name_is_the_address_without_credentials() {
         for (url, name) in [
             ("redis://me:secret@a.example", "a.example:6379"),
             ("valkey://:secret@a.example:1/3", "a.example:1/3"),
@@ -115,13 +126,13 @@ mod tests {
             assert_eq!(node.name().unwrap(), name);
             assert!(!format!("{node:?}").contains("secret"), "{node:?}");
         }
-        assert_eq!(FredBackend::open("redis://a").expect("a URL").with_name("a").name().unwrap(), "a");
+        assert_eq!(FredBackend::open("redis://a").expect("a valid URL").with_name("a").name().unwrap(), "a");
         let config = Config { server: ServerConfig::new_centralized("::1", 1), ..Config::default() };
         assert_eq!(name(&config), "[::1]:1");
     }
 
     #[test]
-    fn an_invalid_url_is_an_error_without_its_password() {
+    fn invalid_url_error_does_not_leak_the_password() {
         for url in [
             "",
             "a.example:6379",
@@ -137,20 +148,20 @@ mod tests {
             let error = FredBackend::open(url).expect_err(url);
             assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
         }
-        let error = FredBackend::open("redis://a/256").expect_err("a database over the most");
+        let error = FredBackend::open("redis://a/256").expect_err("fred supports no database above 255");
         assert!(error.to_string().contains("database"), "{error}");
     }
 
     #[test]
-    fn a_login_at_the_sentinels_needs_its_feature() {
+    fn sentinel_credentials_require_the_sentinel_auth_feature() {
         let url = "redis-sentinel://a:1?sentinelServiceName=main&sentinelUsername=me&sentinelPassword=secret";
         let expected = InvalidUrl::UnknownParameter(Some("sentinelUsername"));
-        let refused = (!cfg!(feature = "sentinel-auth")).then_some(OpenError::Url(expected));
-        assert_eq!(config(url).err(), refused);
+        let expected_error = (!cfg!(feature = "sentinel-auth")).then_some(OpenError::Url(expected));
+        assert_eq!(config(url).err(), expected_error);
     }
 
     #[test]
-    fn tls_is_used_or_refused() {
+    fn tls_url_never_falls_back_to_plaintext() {
         for url in ["rediss://a", "valkeys://a", "REDISS://a", " rediss://a", "rediss-cluster://a:1"] {
             let config = config(url);
             if cfg!(feature = "rustls") {

@@ -1,4 +1,8 @@
-//! The connection over which keys are watched.
+//! Opens the connection on which a node receives release notifications.
+//!
+//! The core uses Redis's client-side caching (`CLIENT TRACKING`) to learn when a lock's key changes. The
+//! server sends those invalidations as RESP3 push messages, and a background task forwards them from fred to
+//! the core.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,27 +17,29 @@ use redlock_core::{
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use crate::{
-    connection::{Connected, Connection, client, first_step},
-    error::not_connected,
+    connection::{Connected, Connection, build_client, first_step_timeout},
+    error::classify_connect_error,
 };
 
-/// Watches keys of the server that `config` leads to.
+/// Returns the configuration that the core needs to watch keys on the server that `config` describes.
 pub(crate) fn tracking(mut config: Config) -> Tracking<Connection> {
     config.version = RespVersion::RESP3;
     let connect = move |reports| -> BoxFuture<_> { Box::pin(connect(config.clone(), reports)) };
-    // fred does not pass on the report that all keys have been flushed.
-    Tracking { connect: Arc::new(connect), reread: Some(REREAD) }
+    // fred drops the invalidation that the server sends when a database is flushed, so the core must also
+    // poll the watched keys.
+    Tracking { connect: Arc::new(connect), reread: Some(POLL_INTERVAL) }
 }
 
+/// Connects, and spawns a task that forwards invalidations to `reports` until the connection ends.
 async fn connect(config: Config, reports: Reports) -> Result<Connection, BackendError> {
-    let step = first_step(&config);
-    let client = client(config, step);
+    let step_timeout = first_step_timeout(&config);
+    let client = build_client(config, step_timeout);
     let invalidations = client.invalidation_rx();
-    let connected = Connected::new(client).await.map_err(not_connected)?;
+    let connected = Connected::new(client).await.map_err(classify_connect_error)?;
     let mut ended = connected.ended();
     tokio::spawn(async move {
         tokio::select! {
-            () = pass_on(invalidations, &reports) => {}
+            () = forward_invalidations(invalidations, &reports) => {}
             _ = ended.changed() => {}
         }
         reports.lost();
@@ -41,7 +47,9 @@ async fn connect(config: Config, reports: Reports) -> Result<Connection, Backend
     Ok(Connection(Arc::new(connected)))
 }
 
-async fn pass_on(mut invalidations: Receiver<Invalidation>, reports: &Reports) {
+/// Tells the core about each invalidated key, until fred closes the channel. If the channel overflows, some
+/// invalidations are lost, so all keys are reported as changed.
+async fn forward_invalidations(mut invalidations: Receiver<Invalidation>, reports: &Reports) {
     loop {
         match invalidations.recv().await {
             Ok(invalidation) => {
@@ -53,4 +61,5 @@ async fn pass_on(mut invalidations: Receiver<Invalidation>, reports: &Reports) {
     }
 }
 
-const REREAD: Duration = Duration::from_secs(1);
+/// How often the core polls the watched keys, to notice a flush that fred did not report.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);

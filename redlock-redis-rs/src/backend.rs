@@ -1,4 +1,8 @@
-//! The backend: a node over redis-rs.
+//! Defines `RedisBackend`, the public type that connects a lock manager to one server through redis-rs.
+//!
+//! The lock protocol and reconnection are implemented by `Node` in `redlock-core`. Each constructor here
+//! gives a `Node` either the caller's connection or a function that opens connections, and the backend
+//! forwards all requests to that `Node`.
 
 use std::{
     any::{Any, TypeId},
@@ -124,18 +128,20 @@ where
     /// [`unknown_uptime_votes`](redlock_core::RedlockBuilder::unknown_uptime_votes). The crate documentation
     /// lists [all limitations](crate#a-connection-that-you-manage).
     pub fn new(connection: C) -> Self {
-        // The trait puts each request in a box, and redis-rs' own connection does not.
+        // Use a `MultiplexedConnection` directly instead of through `ConnectionLike`, because that trait
+        // allocates a boxed future for every request.
         let connection = match (&connection as &dyn Any).downcast_ref::<MultiplexedConnection>() {
             Some(server) => {
                 let mut server = server.clone();
-                // Each request has a timeout of its own. By default, redis-rs has half a second for all.
+                // Disable redis-rs's default response timeout of 0.5 s, because each lock request has its own
+                // timeout.
                 server.set_response_timeout(Duration::MAX);
                 Connection::Server(server)
             }
-            None => Connection::Given(connection),
+            None => Connection::CallerManaged(connection),
         };
         let leads_to = if is_cluster(TypeId::of::<C>()) { LeadsTo::Cluster } else { LeadsTo::Unknown };
-        Self::with(Node::over(connection, leads_to), None)
+        Self::from_node(Node::over(connection, leads_to), None)
     }
 
     /// Sets the name that identifies this node in error messages and logs.
@@ -157,7 +163,7 @@ where
         self
     }
 
-    fn with(node: impl LockBackend, name: Option<String>) -> Self {
+    fn from_node(node: impl LockBackend, name: Option<String>) -> Self {
         Self { node: Arc::new(node), name, connection: PhantomData }
     }
 }
@@ -292,7 +298,7 @@ impl RedisBackend {
     /// If the closure returns an error, the request that needed the connection fails with that error.
     #[must_use]
     pub fn from_clients(client: impl Fn() -> RedisResult<Client> + Send + Sync + 'static) -> Self {
-        Self::lazy(Connector::EachTime(Box::new(client)))
+        Self::lazy(Connector::ClientFactory(Box::new(client)))
     }
 
     /// Creates a node for a whole Redis Cluster from the URLs of some of its servers.
@@ -433,23 +439,25 @@ impl RedisBackend {
         Self::lazy(Connector::sentinel_client(client))
     }
 
+    /// Creates a backend that uses `connector` to connect on its first request, and again whenever the
+    /// connection breaks.
     fn lazy(connector: Connector) -> Self {
         let (name, connector) = (connector.name(), Arc::new(connector));
-        let there = connector.clone();
+        let shared_connector = connector.clone();
         let connect = Arc::new(move || -> BoxFuture<_> {
-            let connector = there.clone();
+            let connector = shared_connector.clone();
             Box::pin(async move { connector.connect().await })
         });
         let node = match connector.leads_to() {
             LeadsTo::Cluster => Node::cluster(connect),
             _ => Node::server(connect, Some(tracking(connector))),
         };
-        Self::with(node, name)
+        Self::from_node(node, name)
     }
 }
 
-// The core's `Node` implements every operation, so each method forwards to it. A method that was left out would
-// silently fall back to the trait's default and disable a feature, which the lint below prevents.
+// The core's `Node` implements every operation, so each method forwards to it. If a method were missing here,
+// the trait's default would silently disable that feature. The lint makes a missing method an error.
 #[deny(clippy::missing_trait_methods)]
 #[async_trait]
 impl<C> LockBackend for RedisBackend<C>
@@ -549,7 +557,8 @@ impl<C> fmt::Debug for RedisBackend<C> {
     }
 }
 
-/// Whether commands over a connection of this type may go to servers that differ.
+/// Returns whether `connection` is the type of a Cluster connection, which routes commands to several
+/// servers.
 #[cfg(feature = "cluster")]
 fn is_cluster(connection: TypeId) -> bool {
     connection == TypeId::of::<ClusterConnection>()
@@ -575,22 +584,23 @@ mod tests {
 
     use super::*;
 
-    /// A connection with one result for every command, within one poll. It counts the commands.
+    /// A mock connection that counts the commands it receives, and immediately returns the same result for
+    /// each.
     #[derive(Clone)]
-    struct Answering {
+    struct MockConnection {
         result: RedisResult<Value>,
-        written: Arc<AtomicUsize>,
+        commands_sent: Arc<AtomicUsize>,
     }
 
-    impl Answering {
+    impl MockConnection {
         fn new(result: RedisResult<Value>) -> Self {
-            Self { result, written: Arc::default() }
+            Self { result, commands_sent: Arc::default() }
         }
     }
 
-    impl ConnectionLike for Answering {
+    impl ConnectionLike for MockConnection {
         fn req_packed_command<'a>(&'a mut self, _: &'a Cmd) -> RedisFuture<'a, Value> {
-            self.written.fetch_add(1, Ordering::Relaxed);
+            self.commands_sent.fetch_add(1, Ordering::Relaxed);
             Box::pin(async { self.result.clone() })
         }
 
@@ -600,7 +610,7 @@ mod tests {
             _: usize,
             _: usize,
         ) -> RedisFuture<'a, Vec<Value>> {
-            unreachable!("a request is one command")
+            unreachable!("the backend never sends a pipeline")
         }
 
         fn get_db(&self) -> i64 {
@@ -609,22 +619,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_command_that_may_have_been_written_is_not_sent_again_however_soon_it_fails() {
-        let connection = Answering::new(Err(io::Error::from(io::ErrorKind::BrokenPipe).into()));
-        let written = Arc::clone(&connection.written);
-        let answers = results_from(&RedisBackend::new(connection)).await;
-        assert_eq!(answers, [Err(BackendErrorKind::Indeterminate); 3]);
-        assert_eq!(written.load(Ordering::Relaxed), 3, "one for each request");
+    async fn command_is_not_resent_after_an_immediate_connection_error() {
+        let connection = MockConnection::new(Err(io::Error::from(io::ErrorKind::BrokenPipe).into()));
+        let commands_sent = Arc::clone(&connection.commands_sent);
+        let outcomes = request_outcomes(&RedisBackend::new(connection)).await;
+        assert_eq!(outcomes, [Err(BackendErrorKind::Indeterminate); 3]);
+        assert_eq!(
+            commands_sent.load(Ordering::Relaxed),
+            3,
+            "each of the three requests should be sent exactly once"
+        );
     }
 
-    /// How an answer is read for the three requests with a vote: whether it grants them, or the kind of the
-    /// error.
-    async fn results_of(answer: &Value) -> [Result<bool, BackendErrorKind>; 3] {
-        results_from(&RedisBackend::new(Answering::new(Ok(answer.clone())))).await
+    /// Returns the outcomes of an acquire, an extend and a release when the server always sends `reply`.
+    async fn outcomes_for_reply(reply: &Value) -> [Result<bool, BackendErrorKind>; 3] {
+        request_outcomes(&RedisBackend::new(MockConnection::new(Ok(reply.clone())))).await
     }
 
-    async fn results_from(node: &impl LockBackend) -> [Result<bool, BackendErrorKind>; 3] {
-        let (resources, token) = ("a".into(), "0".repeat(40).parse().expect("a token"));
+    /// Sends an acquire, an extend and a release to `node`. Returns for each request whether the node granted
+    /// it, or the kind of the error.
+    async fn request_outcomes(node: &impl LockBackend) -> [Result<bool, BackendErrorKind>; 3] {
+        let (resources, token) =
+            ("a".into(), "0".repeat(40).parse().expect("40 zeros are a valid lock token"));
         let (ttl, timeout) = (Duration::from_secs(1), Duration::from_secs(60));
         let acquired = node.acquire(Acquire::new(&resources, &token, ttl, timeout)).await;
         let extended = node.extend(Extend::new(&resources, &token, ttl, timeout)).await;
@@ -638,10 +654,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_small_numbers_are_replies() {
-        assert_eq!(results_of(&Value::Int(1)).await, [Ok(true); 3]);
-        assert_eq!(results_of(&Value::Int(0)).await, [Ok(false); 3]);
-        for answer in [
+    async fn zero_refuses_one_grants_and_unexpected_replies_are_indeterminate() {
+        assert_eq!(outcomes_for_reply(&Value::Int(1)).await, [Ok(true); 3]);
+        assert_eq!(outcomes_for_reply(&Value::Int(0)).await, [Ok(false); 3]);
+        for reply in [
             Value::Int(8),
             Value::Int(-1),
             Value::Okay,
@@ -651,18 +667,22 @@ mod tests {
             Value::BulkString(b"1".to_vec()),
             Value::Array(vec![Value::Int(1)]),
         ] {
-            assert_eq!(results_of(&answer).await, [Err(BackendErrorKind::Indeterminate); 3], "{answer:?}");
+            assert_eq!(
+                outcomes_for_reply(&reply).await,
+                [Err(BackendErrorKind::Indeterminate); 3],
+                "{reply:?}"
+            );
         }
     }
 
     #[cfg(not(feature = "smol"))]
     #[test]
-    fn a_request_outside_of_tokio_is_rejected_and_does_not_panic() {
+    fn request_outside_tokio_is_rejected_without_panicking() {
         let node = RedisBackend::open("redis://127.0.0.1:1").unwrap();
         let (resources, token) = ("a".into(), "0".repeat(40).parse().unwrap());
-        let mut asked = node.release(Release::new(&resources, &token, Duration::from_secs(1)));
-        let answer = asked.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-        let Poll::Ready(Err(error)) = answer else { panic!("{answer:?}") };
+        let mut request = node.release(Release::new(&resources, &token, Duration::from_secs(1)));
+        let reply = request.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(Err(error)) = reply else { panic!("{reply:?}") };
         assert_eq!(error.kind(), BackendErrorKind::Rejected);
     }
 }

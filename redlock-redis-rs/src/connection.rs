@@ -1,4 +1,7 @@
-//! The connections of redis-rs, as the core uses them.
+//! Implements the core's `ClientConnection` trait for redis-rs connections.
+//!
+//! The core builds the commands and interprets their replies. This module sends each command, and converts
+//! the reply or error from redis-rs's types into the core's types.
 
 use std::{convert::Infallible, fmt, pin::pin, sync::Arc, time::Duration};
 
@@ -12,22 +15,23 @@ use redlock_core::{
 };
 
 #[cfg(feature = "cluster")]
-use crate::ordered_cluster::{self, Queued};
+use crate::ordered_cluster::{self, OrderedConnection};
 use crate::{
     error::{classify, error_line},
     packed::Packed,
     runtime::{runtime, unconstrained},
 };
 
-/// A connection to a node.
+/// A redis-rs connection over which a node sends its commands.
 #[derive(Clone)]
 pub(crate) enum Connection<C> {
-    /// One of redis-rs' own.
+    /// A connection to a single server, opened by this crate or by the caller.
     Server(MultiplexedConnection),
+    /// A connection to a Cluster, behind a queue that keeps the commands in order.
     #[cfg(feature = "cluster")]
-    Cluster(Queued),
-    /// One of the user's.
-    Given(C),
+    Cluster(OrderedConnection),
+    /// Any other type of connection that the caller passed to `RedisBackend::new`.
+    CallerManaged(C),
 }
 
 impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Connection<C> {
@@ -39,22 +43,25 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
 
     async fn send(&mut self, packed: Packed, _: Duration) -> Result<server::Value, BackendError> {
         let reply = match self {
-            // Pinned here, as it is too large to be moved.
+            // Pin the future in place and pass a reference, because the future is large and expensive to
+            // move.
             Self::Server(connection) => {
                 unconstrained(pin!(connection.send_packed_command(&packed.command))).await
             }
             #[cfg(feature = "cluster")]
             Self::Cluster(connection) => {
                 let reply = unconstrained(connection.send(*packed.command)).await;
-                return self.read(reply);
+                return self.convert_reply(reply);
             }
-            Self::Given(connection) => unconstrained(connection.req_packed_command(&packed.command)).await,
+            Self::CallerManaged(connection) => {
+                unconstrained(connection.req_packed_command(&packed.command)).await
+            }
         };
         packed.recycle();
         match reply {
             Ok(Value::Nil) => Ok(server::Value::Nil),
             Ok(Value::Int(number)) => Ok(server::Value::Number(number)),
-            reply => self.read(reply),
+            reply => self.convert_reply(reply),
         }
     }
 
@@ -66,15 +73,18 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
         match self {
             #[cfg(feature = "cluster")]
             Self::Cluster(connection) => connection.is_closed(),
-            Self::Server(_) | Self::Given(_) => false,
+            Self::Server(_) | Self::CallerManaged(_) => false,
         }
     }
 }
 
 impl<C> Connection<C> {
-    /// Reads any reply. It is cold, as `send` itself reads those to a lock and an unlock: nil and numbers.
+    /// Converts any reply or error from redis-rs into the core's types. An error reply from the server
+    /// becomes a `Value::Error`, so that the core can classify it.
+    ///
+    /// This function is marked cold because `send` converts the usual replies, nil and integers, itself.
     #[cold]
-    fn read(&self, reply: RedisResult<Value>) -> Result<server::Value, BackendError> {
+    fn convert_reply(&self, reply: RedisResult<Value>) -> Result<server::Value, BackendError> {
         let error = match reply.and_then(Value::extract_error) {
             Ok(reply) => return Ok(to_value(reply)),
             Err(error) => error,
@@ -82,13 +92,13 @@ impl<C> Connection<C> {
         if let Some(line) = error_line(&error) {
             return Ok(server::Value::Error(line));
         }
-        let is_over = match self {
+        let is_disconnected = match self {
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) => ordered_cluster::has_ended(&error),
+            Self::Cluster(_) => ordered_cluster::is_task_ended(&error),
             _ => error.is_unrecoverable_error(),
         };
         let error = classify(error);
-        Err(if is_over { error.disconnected() } else { error })
+        Err(if is_disconnected { error.disconnected() } else { error })
     }
 }
 
@@ -97,7 +107,7 @@ fn to_value(reply: Value) -> server::Value {
         Value::Nil => server::Value::Nil,
         Value::Int(number) => server::Value::Number(number),
         Value::BulkString(text) => server::Value::Text(text),
-        // `INFO`, in RESP3.
+        // A server that speaks RESP3 replies to `INFO` with a verbatim string.
         Value::VerbatimString { text, .. } => server::Value::Text(text.into_bytes()),
         Value::Array(values) => server::Value::Array(values.into_iter().map(to_value).collect()),
         Value::Attribute { data, .. } => to_value(*data),

@@ -1,4 +1,7 @@
-//! Makes a node's connections: to a server, a Cluster, or the server that a Sentinel names.
+//! Opens connections to a standalone server, a Cluster, or a master that Sentinel monitors.
+//!
+//! A `Connector` stores the redis-rs client that knows the addresses and credentials. A node calls the
+//! connector whenever it needs a new connection, either for lock requests or for release notifications.
 
 #[cfg(feature = "sentinel")]
 use std::sync::Arc;
@@ -28,68 +31,74 @@ use redlock_core::PerRuntime;
 use redlock_core::{BackendError, node_url::OpenError, redis::LeadsTo};
 
 #[cfg(feature = "cluster")]
-use crate::ordered_cluster::Queued;
+use crate::ordered_cluster::OrderedConnection;
 #[cfg(any(feature = "cluster", feature = "sentinel"))]
-use crate::socket::for_locks;
+use crate::socket::with_lock_options;
 use crate::{
     connection::{Connection, LazyConnection},
     error::classify,
     login,
-    lookup::OwnThread,
+    lookup::ThreadResolver,
     tls,
-    url::{self, refused},
+    url::{self, to_open_error},
 };
 
-/// Makes connections to one node.
-#[allow(clippy::large_enum_variant, reason = "a node has one, and keeps it behind a pointer")]
+/// Opens the connections of one node.
+#[allow(clippy::large_enum_variant, reason = "each node has only one connector, stored in an `Arc`")]
 pub(crate) enum Connector {
+    /// A single server with fixed connection settings.
     Server(Client),
-    /// A server whose login or certificates change: a client for each connection.
-    EachTime(Box<dyn Fn() -> RedisResult<Client> + Send + Sync>),
+    /// A single server whose credentials or certificates may change. The closure returns a new client for
+    /// each connection.
+    ClientFactory(Box<dyn Fn() -> RedisResult<Client> + Send + Sync>),
     #[cfg(feature = "cluster")]
     Cluster(Box<ClusterClient>),
     #[cfg(feature = "sentinel")]
-    Sentinel(Sentinels),
+    Sentinel(SentinelClientSource),
 }
 
-/// Returns the client for the caller's runtime. The client keeps connections to Sentinels, and one task at a
-/// time locks it to look for the master. Each runtime has its own, so that a runtime that nobody drives does
-/// not block the others.
+/// A function that returns the Sentinel client for the caller's async runtime.
+///
+/// The client keeps connections to the Sentinels open, and a task locks it while looking up the master. A
+/// node that was created from URLs has one client per runtime, so that a runtime that is not running cannot
+/// block the other runtimes. A client that the caller supplied is shared by all runtimes.
 #[cfg(feature = "sentinel")]
-type Sentinels = Box<dyn Fn() -> Arc<Mutex<SentinelClient>> + Send + Sync>;
+type SentinelClientSource = Box<dyn Fn() -> Arc<Mutex<SentinelClient>> + Send + Sync>;
 
 impl Connector {
-    /// A server at a URL.
+    /// Creates a connector for the server at `url`.
     pub(crate) fn server(url: &str) -> Result<Self, OpenError> {
-        Client::open(url::of_server(url)?).map(Self::Server).map_err(refused)
+        Client::open(url::parse_server(url)?).map(Self::Server).map_err(to_open_error)
     }
 
-    /// A server at a URL of `rediss://`.
+    /// Creates a connector for the TLS server at `url` that uses the given certificates.
     #[cfg(any(feature = "smol-rustls", feature = "tokio-rustls"))]
     pub(crate) fn tls_server(url: &str, certificates: TlsCertificates) -> Result<Self, OpenError> {
-        Client::build_with_tls(url::of_server(url)?, certificates).map(Self::Server).map_err(refused)
+        Client::build_with_tls(url::parse_server(url)?, certificates).map(Self::Server).map_err(to_open_error)
     }
 
-    /// The Cluster that the servers at these URLs belong to, and its name.
+    /// Creates a connector for the Cluster that contains the servers at `urls`. Also returns the node's
+    /// default name.
     #[cfg(feature = "cluster")]
     pub(crate) fn cluster(
         urls: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Result<(Self, String), OpenError> {
-        let servers = url::of_cluster(urls)?;
+        let servers = url::parse_cluster(urls)?;
         let name = url::addresses(&servers);
         let client = ClusterClientBuilder::new(servers)
-            // A command is sent once.
+            // Never resend a command. A repeated acquire could arrive after its release, and would then block
+            // other clients until its TTL expires.
             .retries(0)
             .connection_timeout(CONNECT_TIMEOUT)
-            // Without one, looking up a slot on a server that hangs would never end.
-            .response_timeout(ANSWER)
+            // Without a response timeout, redis-rs would wait forever for the slot map of a hung server.
+            .response_timeout(CLUSTER_RESPONSE_TIMEOUT)
             .overall_response_timeout(None)
-            // Reports a broken connection at once, and not only with the next command.
+            // With RESP3, redis-rs notices a broken connection immediately instead of on the next command.
             .use_protocol(ProtocolVersion::RESP3)
-            .tcp_settings(for_locks(&TcpSettings::default()))
-            .async_dns_resolver(OwnThread)
+            .tcp_settings(with_lock_options(&TcpSettings::default()))
+            .async_dns_resolver(ThreadResolver)
             .build()
-            .map_err(refused)?;
+            .map_err(to_open_error)?;
         Ok((Self::cluster_client(client), name))
     }
 
@@ -98,7 +107,8 @@ impl Connector {
         Self::Cluster(Box::new(client))
     }
 
-    /// The server that the Sentinels at these URLs name as `master`, and its name.
+    /// Creates a connector for the master that the Sentinels at `urls` know by the name `master`. Also
+    /// returns the node's default name.
     #[cfg(feature = "sentinel")]
     pub(crate) fn sentinel(
         urls: impl IntoIterator<Item = impl AsRef<str>>,
@@ -106,17 +116,19 @@ impl Connector {
         login: SentinelNodeConnectionInfo,
     ) -> Result<(Self, String), OpenError> {
         let with_options = |server: redis::ConnectionInfo| {
-            let settings = for_locks(server.tcp_settings());
+            let settings = with_lock_options(server.tcp_settings());
             server.set_tcp_settings(settings)
         };
-        let sentinels: Vec<_> = url::of_sentinels(urls)?.into_iter().map(with_options).collect();
+        let sentinels: Vec<_> = url::parse_sentinels(urls)?.into_iter().map(with_options).collect();
         let name = format!("{master}@{}", url::addresses(&sentinels));
-        let client = move || {
+        let build_client = move || {
             let (sentinels, master, login) = (sentinels.clone(), master.clone(), Some(login.clone()));
             SentinelClient::build(sentinels, master, login, SentinelServerType::Master)
         };
-        client().map_err(refused)?;
-        let clients = PerRuntime::new(move || Mutex::new(client().expect("one was made of the same")));
+        // Build one client now, so that invalid settings are reported to the caller.
+        build_client().map_err(to_open_error)?;
+        let clients =
+            PerRuntime::new(move || Mutex::new(build_client().expect("these settings were validated above")));
         Ok((Self::Sentinel(Box::new(move || clients.get())), name))
     }
 
@@ -126,8 +138,8 @@ impl Connector {
         Self::Sentinel(Box::new(move || client.clone()))
     }
 
-    /// What errors call a server: its address and database, without credentials. `None` where no client tells
-    /// it.
+    /// Returns the node's default name for error messages: the server's address and database, without
+    /// credentials. Returns `None` unless the connector is for a single server with fixed settings.
     pub(crate) fn name(&self) -> Option<String> {
         match self {
             Self::Server(client) => {
@@ -141,6 +153,7 @@ impl Connector {
         }
     }
 
+    /// Returns whether the connections lead to a single server or to a Cluster.
     pub(crate) fn leads_to(&self) -> LeadsTo {
         match self {
             #[cfg(feature = "cluster")]
@@ -149,23 +162,28 @@ impl Connector {
         }
     }
 
-    /// Why there is no connection. A port for TLS closes one over which plain text arrives, without a reply.
-    fn classify(&self, error: RedisError) -> BackendError {
-        let is_plain = matches!(self, Self::Server(client)
+    /// Converts the error of a failed connection attempt into a `BackendError`.
+    ///
+    /// A TLS port that receives plaintext closes the connection without replying. If the server closed a
+    /// plaintext connection, the error is therefore marked as `disconnected`, so that the core can suggest
+    /// TLS.
+    fn classify_connect_error(&self, error: RedisError) -> BackendError {
+        let is_plaintext = matches!(self, Self::Server(client)
             if matches!(client.get_connection_info().addr(), ConnectionAddr::Tcp(..)));
-        if is_plain && error.is_connection_dropped() && !error.is_connection_refusal() {
+        if is_plaintext && error.is_connection_dropped() && !error.is_connection_refusal() {
             return classify(error).disconnected();
         }
         classify(error)
     }
 
-    /// Installs a crypto provider if the connections may use TLS. A program without TLS keeps its own choice.
+    /// Installs a rustls crypto provider if the connections may use TLS. The provider applies to the whole
+    /// process, so a connector that is known not to use TLS leaves that choice to the program.
     fn prepare_tls(&self) {
         let may_use_tls = match self {
             Self::Server(client) => {
                 matches!(client.get_connection_info().addr(), ConnectionAddr::TcpTls { .. })
             }
-            // The other clients do not reveal whether they use TLS.
+            // The other kinds of connector cannot tell in advance whether they use TLS.
             _ => true,
         };
         if may_use_tls {
@@ -173,20 +191,20 @@ impl Connector {
         }
     }
 
-    /// Connects; the tasks that the connection needs run on the caller's runtime. The server has sent a reply
-    /// when this returns.
+    /// Opens a connection for lock requests, and returns it once the server has sent a reply. The
+    /// connection's background tasks run on the caller's runtime.
     pub(crate) async fn connect(&self) -> Result<Connection<LazyConnection>, BackendError> {
         self.prepare_tls();
         let connected = match self {
             Self::Server(client) => login::connect(client, &config()).await,
-            Self::EachTime(client) => {
+            Self::ClientFactory(client) => {
                 return Box::pin(Self::Server(client().map_err(classify)?).connect()).await;
             }
-            // It is asked for its slots whenever it is connected to.
+            // redis-rs fetches the slot map while connecting, so no extra command is needed to get a reply.
             #[cfg(feature = "cluster")]
             Self::Cluster(client) => {
                 let connection = connect_to_cluster(client).await.map_err(classify)?;
-                return Ok(Connection::Cluster(Queued::new(connection)));
+                return Ok(Connection::Cluster(OrderedConnection::new(connection)));
             }
             #[cfg(feature = "sentinel")]
             Self::Sentinel(clients) => {
@@ -198,11 +216,11 @@ impl Connector {
                 }
             }
         };
-        connected.map(Connection::Server).map_err(|error| self.classify(error))
+        connected.map(Connection::Server).map_err(|error| self.classify_connect_error(error))
     }
 
-    /// Connects for watching keys, with RESP3; what the server pushes goes to `pushes`. Not for a Cluster,
-    /// whose servers would each have to be watched.
+    /// Opens a RESP3 connection for release notifications, which forwards the server's push messages to
+    /// `pushes`. Fails for a Cluster, because that would need a separate connection to each of its servers.
     pub(crate) async fn connect_to_watch(
         &self,
         pushes: impl AsyncPushSender,
@@ -211,7 +229,7 @@ impl Connector {
         let config = config().set_push_sender(pushes);
         match self {
             Self::Server(client) => login::connect_to_watch(client, &config).await,
-            Self::EachTime(client) => login::connect_to_watch(&client()?, &config).await,
+            Self::ClientFactory(client) => login::connect_to_watch(&client()?, &config).await,
             #[cfg(feature = "cluster")]
             Self::Cluster(_) => Err((
                 redis::ErrorKind::InvalidClientConfig,
@@ -228,42 +246,48 @@ impl Connector {
     }
 }
 
-/// redis-rs waits for each server of a Cluster, so one that hangs costs its whole timeout, which is short for
-/// that reason. If no server was fast enough, the line or a name server is slow, and they get more time.
+/// Connects to a Cluster, first with a short timeout and then, if that times out, with a long timeout.
+///
+/// redis-rs waits for every server of the Cluster, so one hung server delays the connection by the whole
+/// timeout. That is why the first timeout is short. If no server connects in time, the network or DNS is
+/// probably slow, so the second attempt allows more time.
 #[cfg(feature = "cluster")]
 async fn connect_to_cluster(client: &ClusterClient) -> RedisResult<ClusterConnection> {
     let start = Instant::now();
     match client.get_async_connection().await {
-        // The error of redis-rs does not tell a timeout from a refusal.
+        // redis-rs returns the same kind of error for a timeout and for a refused connection, so use the
+        // elapsed time to recognize a timeout.
         Err(_) if start.elapsed() >= CONNECT_TIMEOUT => {
-            // A `ClusterConfig` replaces the client's response timeout, even if it sets none itself.
-            let patient = ClusterConfig::new()
+            // Set the response timeout again, because a `ClusterConfig` without one removes the client's.
+            let slow_config = ClusterConfig::new()
                 .set_connection_timeout(SLOW_CONNECT_TIMEOUT)
-                .set_response_timeout(ANSWER);
-            client.get_async_connection_with_config(patient).await
+                .set_response_timeout(CLUSTER_RESPONSE_TIMEOUT);
+            client.get_async_connection_with_config(slow_config).await
         }
         connected => connected,
     }
 }
 
+/// Returns the redis-rs settings for a connection to a single server.
 fn config() -> AsyncConnectionConfig {
-    // Each request has a timeout of its own, so the connection needs none.
+    // Disable redis-rs's timeouts, because the core limits the time for connecting and for each request.
     AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
-        .set_pipeline_buffer_size(QUEUE)
-        .set_dns_resolver(OwnThread)
+        .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE)
+        .set_dns_resolver(ThreadResolver)
 }
 
-/// How many commands may wait to be written. When the queue is full, later commands overtake those that wait
-/// for room.
-const QUEUE: usize = 1 << 16;
-/// How long connecting to a server of a Cluster may take.
+/// The number of commands that redis-rs can queue for a connection. The queue is large because a full queue
+/// loses the order: a later command can overtake a command that is waiting for space.
+const PIPELINE_BUFFER_SIZE: usize = 1 << 16;
+/// The timeout for connecting to each server of a Cluster on the first attempt.
 #[cfg(feature = "cluster")]
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The same where all of them are slow. A name server that is down costs 5 s.
+/// The timeout for connecting to each server of a Cluster after the first attempt has timed out. It leaves
+/// room for the 5 s that a lookup loses when a DNS server is down.
 #[cfg(feature = "cluster")]
 const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a server of a Cluster may take for an answer.
+/// How long each server of a Cluster may take to reply to a command.
 #[cfg(feature = "cluster")]
-const ANSWER: Duration = Duration::from_secs(2);
+const CLUSTER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

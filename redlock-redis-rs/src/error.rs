@@ -1,8 +1,14 @@
-//! The class of each error of redis-rs and of the server.
+//! Converts redis-rs errors into the core's `BackendError`.
+//!
+//! The kind of a `BackendError` tells the lock manager whether a request may have taken effect and whether a
+//! retry can help. The core classifies the server's error replies, so this module only reconstructs their
+//! original text. Errors from redis-rs itself are classified here, by their message if their kind is too
+//! general.
 
 use redis::{ErrorKind, RedisError};
 use redlock_core::{BackendError, BackendErrorKind, redis as server};
 
+/// Converts a redis-rs error into a `BackendError` of the appropriate kind.
 pub(crate) fn classify(error: RedisError) -> BackendError {
     if let Some(line) = error_line(&error) {
         return server::classify(&line).into();
@@ -12,7 +18,7 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         return BackendError::new(BackendErrorKind::Rejected, message).with_source(error);
     }
     let (kind, message) = match error.kind() {
-        ErrorKind::Client if error.to_string().starts_with(REFUSED) => {
+        ErrorKind::Client if error.to_string().starts_with(SETUP_ERROR_PREFIX) => {
             return server::classify_setup(error.detail().unwrap_or_default()).into();
         }
         ErrorKind::MasterNameNotFoundBySentinel | ErrorKind::NoValidReplicasFoundBySentinel => (
@@ -26,7 +32,7 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         ErrorKind::InvalidClientConfig | ErrorKind::EmptySentinelList => {
             (BackendErrorKind::Rejected, "cannot connect because the client configuration is invalid")
         }
-        _ if is_refused_by_cluster(&error) => (
+        _ if is_cluster_auth_failure(&error) => (
             BackendErrorKind::Rejected,
             "cannot log in (check the user name, the password and the protocol version)",
         ),
@@ -38,7 +44,7 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
             BackendErrorKind::Rejected,
             "cannot load the system's CA certificates (fix the file, or set SSL_CERT_FILE to your CA's file)",
         ),
-        // rustls has read something else than TLS.
+        // rustls reports `InvalidContentType` when the bytes that it receives are not TLS.
         _ if error.to_string().contains("InvalidContentType") => (
             BackendErrorKind::Indeterminate,
             "the server does not use TLS on this port (use a `redis://` URL)",
@@ -46,35 +52,38 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
         ErrorKind::UnexpectedReturnType => {
             (BackendErrorKind::Indeterminate, "the server sent a reply of an unexpected type")
         }
-        // Unknown errors count as the worst case: the request may have been executed.
+        // Assume the worst for any other error: the server may have executed the request.
         _ => (BackendErrorKind::Indeterminate, "connection failed"),
     };
     BackendError::new(kind, message).with_source(error)
 }
 
-/// The line of a server's error.
+/// Reconstructs the text of the server's error reply, such as `NOAUTH Authentication required.` Returns
+/// `None` if the error did not come from the server.
 pub(crate) fn error_line(error: &RedisError) -> Option<String> {
     if !matches!(error.kind(), ErrorKind::Server(_) | ErrorKind::Extension) {
         return None;
     }
     let is_select = error.to_string().starts_with("Redis server refused to switch database");
-    let code_of_select = is_select.then(|| code_of_refused_select(error.detail().unwrap_or_default()));
-    // redis-rs takes the line apart, and spells some of the codes differently.
-    let words = [code_of_select.or(error.code()), error.detail()];
+    let select_code = is_select.then(|| infer_select_error_code(error.detail().unwrap_or_default()));
+    // redis-rs splits the reply into a code and a detail. Join those parts, because the error's `Display`
+    // output spells some codes differently from the server.
+    let words = [select_code.or(error.code()), error.detail()];
     Some(words.into_iter().flatten().collect::<Vec<_>>().join(" "))
 }
 
-/// Marks a server's error as one of a connection's set-up, to distinguish it from the error of a later
-/// command.
-pub(crate) fn refusal(error: RedisError) -> RedisError {
+/// Marks an error reply as received during connection setup, so that `classify` knows that no lock request
+/// has been sent yet. Returns other errors unchanged.
+pub(crate) fn mark_as_setup_error(error: RedisError) -> RedisError {
     match error_line(&error) {
-        Some(line) => (ErrorKind::Client, REFUSED, line).into(),
+        Some(line) => (ErrorKind::Client, SETUP_ERROR_PREFIX, line).into(),
         None => error,
     }
 }
 
-/// The error code of a refused SELECT on a new connection: redis-rs keeps only the text.
-fn code_of_refused_select(text: &str) -> &'static str {
+/// Infers the error code of a failed `SELECT` from its message. redis-rs drops the code when it selects the
+/// database on a new connection.
+fn infer_select_error_code(text: &str) -> &'static str {
     let codes = [
         ("is loading", "LOADING"),
         ("is busy", "BUSY"),
@@ -84,22 +93,24 @@ fn code_of_refused_select(text: &str) -> &'static str {
     codes.into_iter().find(|(words, _)| text.contains(words)).map_or("ERR", |(_, code)| code)
 }
 
-/// Whether an error calls for another connection: that of a server that is not, or no longer, the right one,
-/// or an unknown one.
-pub(crate) fn asks_for_another_connection(error: &RedisError) -> bool {
+/// Returns whether `error` is an error reply after which the client should reconnect. That is the case if the
+/// connection leads to the wrong server, if the server is closing it, or if the error is not recognized.
+pub(crate) fn requires_reconnect(error: &RedisError) -> bool {
     error_line(error).is_some_and(|line| server::classify(&line).connection == server::Connection::Replace)
 }
 
-/// Whether a server refuses every command over such a connection.
-pub(crate) fn refuses_everybody(error: &RedisError) -> bool {
+/// Returns whether `error` shows that the server will not serve this connection at all, for example because
+/// it is in protected mode or has too many clients.
+pub(crate) fn is_server_unusable(error: &RedisError) -> bool {
     error_line(error).is_some_and(|line| {
-        let said = server::classify(&line);
-        (said.kind, said.connection) == (BackendErrorKind::Transient, server::Connection::Replace)
+        let classified = server::classify(&line);
+        (classified.kind, classified.connection) == (BackendErrorKind::Transient, server::Connection::Replace)
     })
 }
 
-/// redis-rs reports only in the text why it could connect to none of a Cluster's servers.
-fn is_refused_by_cluster(error: &RedisError) -> bool {
+/// Returns whether connecting to a Cluster failed because of the credentials or missing permissions. redis-rs
+/// reports the cause only in the error's message.
+fn is_cluster_auth_failure(error: &RedisError) -> bool {
     let text = error.to_string();
     text.starts_with("Failed to create initial connections")
         && ["AuthenticationFailed", "NOAUTH", "WRONGPASS", "NoPerm", "NOPERM"]
@@ -107,19 +118,19 @@ fn is_refused_by_cluster(error: &RedisError) -> bool {
             .any(|word| text.contains(word))
 }
 
-/// Returns whether redis-rs failed to read one of the system's CA certificates. It loads them before it
-/// connects, even if the node has its own CA.
+/// Returns whether redis-rs failed to read one of the system's CA certificates. redis-rs loads those
+/// certificates before it connects, even if the node has its own CA.
 fn cannot_load_system_certificates(error: &RedisError) -> bool {
     let text = error.to_string();
     // Running out of file descriptors (`ENFILE` or `EMFILE`) is temporary, so the caller should retry.
     let is_temporary = text.contains("(os error 23)") || text.contains("(os error 24)");
     // redis-rs passes on the error of rustls-native-certs, which begins with one of these texts.
-    let steps = ["failed to read PEM from file: ", "failed to open file: ", "opening directory: "];
-    steps.iter().any(|step| text.contains(step)) && !is_temporary
+    let messages = ["failed to read PEM from file: ", "failed to open file: ", "opening directory: "];
+    messages.iter().any(|message| text.contains(message)) && !is_temporary
 }
 
-/// The prefix of a server's error in the set-up of a connection.
-const REFUSED: &str = "the server refused the connection";
+/// The message prefix by which `classify` recognizes an error from `mark_as_setup_error`.
+const SETUP_ERROR_PREFIX: &str = "the server refused the connection";
 
 #[cfg(test)]
 mod tests {
@@ -129,18 +140,21 @@ mod tests {
 
     use super::*;
 
-    fn parsed(line: &str) -> Value {
-        parse_redis_value(format!("-{line}\r\n").as_bytes()).expect("an error line")
+    /// Parses `line` with redis-rs, as if a server had sent it as an error reply.
+    fn parse_error_reply(line: &str) -> Value {
+        parse_redis_value(format!("-{line}\r\n").as_bytes()).expect("redis-rs should parse the error reply")
     }
 
-    fn of_server(line: &str) -> BackendError {
-        let Value::ServerError(error) = parsed(line) else { panic!("{line:?} is no error") };
+    fn classify_reply(line: &str) -> BackendError {
+        let Value::ServerError(error) = parse_error_reply(line) else {
+            panic!("{line:?} was not parsed as an error")
+        };
         classify(error.into())
     }
 
     #[test]
-    fn an_error_line_passes_through_redis_rs_unchanged() {
-        // Each code that redis-rs knows is spelled in another way there.
+    fn error_reply_text_survives_parsing_by_redis_rs() {
+        // redis-rs has its own names for the first group of codes, which must not appear in the message.
         for line in [
             "ASK 1 127.0.0.1:1",
             "BUSY x",
@@ -158,7 +172,7 @@ mod tests {
             "NOTBUSY x",
             "READONLY You can't write against a read only replica.",
             "TRYAGAIN x",
-            // Others.
+            // redis-rs does not know the following codes.
             "DENIED x",
             "NOAUTH Authentication required.",
             "WRONGTYPE x",
@@ -167,30 +181,30 @@ mod tests {
             "ERR_X y",
             "loading x",
             "upstream failure",
-            // Old servers have the code of an error inside of a script in the text.
+            // When a command in a script fails, old servers reply `ERR` and put the real code in the text.
             "ERR Error running script (call to f_1b): @user_script:6: -OOM command not allowed",
             "ERR Error running script (call to f_1b): @user_script:2: WRONGTYPE Operation against",
         ] {
-            let (error, expected) = (of_server(line), server::classify(line));
+            let (error, expected) = (classify_reply(line), server::classify(line));
             assert_eq!((error.kind(), error.message()), (expected.kind, &*expected.message), "{line}");
         }
-        assert_eq!(of_server("").message(), "the server sent an empty error message");
+        assert_eq!(classify_reply("").message(), "the server sent an empty error message");
     }
 
     #[test]
-    fn an_error_line_keeps_its_kind() {
+    fn error_replies_are_classified_by_their_code() {
         for (line, expected) in [
             ("READONLY x", BackendErrorKind::Transient),
             ("NOPERM x", BackendErrorKind::Rejected),
             ("NEWCODE x", BackendErrorKind::Indeterminate),
         ] {
-            assert_eq!(of_server(line).kind(), expected, "{line}");
+            assert_eq!(classify_reply(line).kind(), expected, "{line}");
         }
     }
 
     #[test]
-    fn replies_and_errors_inside_of_scripts_can_ask_for_another_connection() {
-        for (line, asks) in [
+    fn wrong_server_and_unknown_errors_require_a_reconnect() {
+        for (line, expected) in [
             ("READONLY You can't write against a read only replica.", true),
             ("MASTERDOWN Link with MASTER is down", true),
             ("ERR Error running script (call to f_1b): @user_script:6: -READONLY You can't write.", true),
@@ -200,15 +214,15 @@ mod tests {
             ("NOAUTH Authentication required.", false),
             ("ERR unknown command 'EVAL'", false),
         ] {
-            let error = parsed(line).extract_error().expect_err("an error");
-            assert_eq!(asks_for_another_connection(&error), asks, "{line}");
+            let error = parse_error_reply(line).extract_error().expect_err("the reply should be an error");
+            assert_eq!(requires_reconnect(&error), expected, "{line}");
         }
-        assert!(!asks_for_another_connection(&io::Error::from(io::ErrorKind::TimedOut).into()));
+        assert!(!requires_reconnect(&io::Error::from(io::ErrorKind::TimedOut).into()));
     }
 
     #[test]
-    fn a_refused_select_has_the_code_that_redis_rs_drops() {
-        for (answer, expected) in [
+    fn select_error_code_is_recovered_from_its_message() {
+        for (line, expected) in [
             (
                 "BUSY Redis is busy running a script. You can only call SCRIPT KILL",
                 BackendErrorKind::Transient,
@@ -221,16 +235,16 @@ mod tests {
             ("ERR Connection timed out", BackendErrorKind::Indeterminate),
         ] {
             let kind = ErrorKind::Server(ServerErrorKind::ResponseError);
-            let (_, without_code) = answer.split_once(' ').expect("a code");
+            let (_, without_code) = line.split_once(' ').expect("the line should start with an error code");
             let error =
                 RedisError::from((kind, "Redis server refused to switch database", without_code.to_owned()));
             let error = classify(error);
-            assert_eq!((error.kind(), error.message()), (expected, answer));
+            assert_eq!((error.kind(), error.message()), (expected, line));
         }
     }
 
     #[test]
-    fn an_open_outcome_is_indeterminate() {
+    fn io_and_parse_errors_are_indeterminate() {
         for kind in [
             io::ErrorKind::ConnectionRefused,
             io::ErrorKind::ConnectionReset,
@@ -279,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_that_only_a_person_can_fix_is_rejected() {
+    fn credential_permission_and_config_errors_are_classified_as_rejected() {
         for kind in [ErrorKind::AuthenticationFailed, ErrorKind::InvalidClientConfig] {
             assert_eq!(classify((kind, "test").into()).kind(), BackendErrorKind::Rejected, "{kind:?}");
         }

@@ -25,28 +25,29 @@ impl FailoverCheck {
         let (Ok(running), Some(runtime)) = (self.0.clone().try_lock_owned(), runtime()) else { return };
         let key = key.to_vec();
         runtime.spawn(Box::pin(async move {
-            // If the check fails, the next timeout starts another check.
+            // Ignore errors, because the next request that times out starts another check.
             drop(follow_failover(&mut connection, &key).await);
             drop(running);
         }));
     }
 }
 
-/// Makes redis-rs reload its slot map, unless the slot of `key` still belongs to a server that hangs.
+/// Makes redis-rs reload its slot map, unless the slot of `key` still belongs to a hung server.
 async fn follow_failover(connection: &mut ClusterConnection, key: &[u8]) -> RedisResult<()> {
     let first_reply = (MultipleNodeRoutingInfo::AllMasters, Some(ResponsePolicy::OneSucceeded));
     let slots = connection
         .route_command(cmd("CLUSTER").arg("SLOTS").clone(), RoutingInfo::MultiNode(first_reply))
         .await?;
     let Some(owner) = owner(&slots, Slot::for_key(key)) else { return Ok(()) };
-    // A reload delays the requests for all slots until every listed server has replied or timed out. Before
-    // the failover, it would therefore block the healthy primaries and gain nothing.
+    // Check that the slot's current owner responds. A reload delays the requests for all slots until every
+    // listed server has replied or timed out. If the hung server still owns the slot, a reload would only
+    // hold up the requests to the healthy primaries.
     match connection.route_command(cmd("PING"), RoutingInfo::SingleNode(owner)).await {
         Err(error) if error.is_timeout() => return Err(error),
         _ => {}
     }
-    // redis-rs has no method that reloads the slot map, but a server that does not own the key replies
-    // `MOVED`.
+    // redis-rs has no method that reloads the slot map, so provoke a `MOVED` reply instead. Send a harmless
+    // command to all primaries: each primary that does not own the key replies `MOVED`.
     let all_replies = (MultipleNodeRoutingInfo::AllMasters, Some(ResponsePolicy::AllSucceeded));
     connection
         .route_command(cmd("PTTL").arg(key).clone(), RoutingInfo::MultiNode(all_replies))

@@ -15,7 +15,8 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-// Without a runtime there is nothing else, so that this is all that the compiler has to say.
+// If no runtime feature is enabled, the modules that need a runtime are left out, so that the user sees this
+// message alone instead of many follow-up errors.
 #[cfg(not(any(feature = "smol", feature = "tokio")))]
 compile_error!(
     "redlock-redis-rs needs an async runtime: enable its `tokio` feature (the default) or its `smol` feature"
@@ -56,7 +57,8 @@ pub use ::redis;
 pub use redlock_core::SmolRuntime;
 #[cfg(feature = "conformance")]
 pub use redlock_core::conformance;
-// These are documented in the module `node`. Released programs also import them from the crate root.
+// These types are documented in the `node` module. They remain exported here because existing programs import
+// them from the crate root.
 #[doc(hidden)]
 pub use redlock_core::{
     Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Holder, HolderPrefix,

@@ -1,4 +1,8 @@
-//! Setting up a new connection to a server: only the commands that a lock needs.
+//! Opens a connection to a single server, authenticates, and selects the database.
+//!
+//! For lock requests, this module sends the handshake commands itself, because the handshake in redis-rs has
+//! three problems. It drops the text of most server errors, it reports every failed login as a wrong
+//! password, and it sends `CLIENT SETINFO`, which makes some proxies close the connection.
 
 use futures_util::future::join_all;
 use redis::{
@@ -8,30 +12,32 @@ use redis::{
 use redlock_core::redis::refuses_certificate;
 
 use crate::{
-    error::{asks_for_another_connection, refusal, refuses_everybody},
-    socket::for_locks,
+    error::{is_server_unusable, mark_as_setup_error, requires_reconnect},
+    socket::with_lock_options,
 };
 
-/// Connects to the client's server and logs in. The server has sent a reply when this returns.
-///
-/// It does not use redis-rs' own set-up, which loses the text of most refusals, reports each refused login as
-/// a wrong password, and sends `CLIENT SETINFO`, at which some proxies close the connection.
+/// Connects to the client's server and logs in. Returns the connection once the server has sent a reply.
 pub(crate) async fn connect(
     client: &Client,
     config: &AsyncConnectionConfig,
 ) -> RedisResult<MultiplexedConnection> {
     let info = client.get_connection_info();
-    has_password(info.redis_settings())?;
-    let connection = open(info, ProtocolVersion::RESP2, config).await?;
-    match greet(&connection, info.redis_settings()).await {
+    require_password(info.redis_settings())?;
+    let connection = open_unauthenticated(info, ProtocolVersion::RESP2, config).await?;
+    match handshake(&connection, info.redis_settings()).await {
         Ok(()) => Ok(connection),
-        Err(error) if error.is_io_error() => Err(reason(info, config).await.unwrap_or(error)),
-        Err(error) => Err(refusal(error)),
+        Err(error) if error.is_io_error() => {
+            Err(diagnose_closed_connection(info, config).await.unwrap_or(error))
+        }
+        Err(error) => Err(mark_as_setup_error(error)),
     }
 }
 
-/// Without a password, nobody logs in: a user would be `default`, who may have more permissions.
-fn has_password(settings: &RedisConnectionInfo) -> RedisResult<()> {
+/// Returns an error if the settings have a user name other than `default` but no password.
+///
+/// No credentials are sent without a password. The connection would silently run as the `default` user, which
+/// may have more permissions than the named user.
+fn require_password(settings: &RedisConnectionInfo) -> RedisResult<()> {
     match settings.username() {
         Some(user) if user != "default" && settings.password().is_none() => {
             Err((ErrorKind::InvalidClientConfig, "cannot log in as a named user without a password").into())
@@ -40,69 +46,79 @@ fn has_password(settings: &RedisConnectionInfo) -> RedisResult<()> {
     }
 }
 
-/// Connects with RESP3. redis-rs takes pushes only over a connection that it has set up itself.
+/// Opens a RESP3 connection for release notifications. This connection uses redis-rs's own handshake, because
+/// redis-rs delivers push messages only on connections that it has set up itself.
 pub(crate) async fn connect_to_watch(
     client: &Client,
     config: &AsyncConnectionConfig,
 ) -> RedisResult<MultiplexedConnection> {
     let info = client.get_connection_info().clone();
-    has_password(info.redis_settings())?;
+    require_password(info.redis_settings())?;
     let settings = info.redis_settings().clone().set_skip_set_lib_name().set_protocol(ProtocolVersion::RESP3);
-    let options = for_locks(info.tcp_settings());
+    let options = with_lock_options(info.tcp_settings());
     let client = Client::open(info.set_redis_settings(settings).set_tcp_settings(options))?;
     client.get_multiplexed_async_connection_with_config(config).await
 }
 
-/// A connection without a login.
-async fn open(
+/// Opens a connection without sending credentials or selecting a database.
+async fn open_unauthenticated(
     info: &ConnectionInfo,
     protocol: ProtocolVersion,
     config: &AsyncConnectionConfig,
 ) -> RedisResult<MultiplexedConnection> {
-    let silent = RedisConnectionInfo::default().set_skip_set_lib_name().set_protocol(protocol);
-    let options = for_locks(info.tcp_settings());
-    let client = Client::open(info.clone().set_redis_settings(silent).set_tcp_settings(options))?;
+    let no_login = RedisConnectionInfo::default().set_skip_set_lib_name().set_protocol(protocol);
+    let options = with_lock_options(info.tcp_settings());
+    let client = Client::open(info.clone().set_redis_settings(no_login).set_tcp_settings(options))?;
     client.get_multiplexed_async_connection_with_config(config).await
 }
 
-/// Why a server has closed a connection without a reply, if it says so over another one.
+/// Tries to find out why the server closed a connection without replying, by connecting a second time.
 ///
-/// A multiplexed connection drops what arrives before its first command: the error of a server that refuses
-/// every client, or the alert of one that does not accept a certificate. redis-rs' own set-up keeps it, and
-/// reports the refusal of a `HELLO`.
-async fn reason(info: &ConnectionInfo, config: &AsyncConnectionConfig) -> Option<RedisError> {
-    let error = open(info, ProtocolVersion::RESP3, config).await.err()?;
-    // Other errors are about the `HELLO` itself: it comes before the login, and old servers do not know it.
-    let tells = refuses_certificate(&error.to_string()) || asks_for_another_connection(&error);
-    tells.then(|| refusal(error))
+/// A multiplexed connection discards anything that arrives before its first command. That includes the error
+/// from a server that refuses all clients, and the TLS alert from a server that rejects the client's
+/// certificate. With RESP3, redis-rs sends `HELLO` while connecting and reports such an error as the reply,
+/// so the second connection uses RESP3.
+async fn diagnose_closed_connection(
+    info: &ConnectionInfo,
+    config: &AsyncConnectionConfig,
+) -> Option<RedisError> {
+    let error = open_unauthenticated(info, ProtocolVersion::RESP3, config).await.err()?;
+    // Ignore other errors, because they may be caused by the `HELLO` itself. It is sent without credentials,
+    // and old servers do not support it.
+    let explains_closure = refuses_certificate(&error.to_string()) || requires_reconnect(&error);
+    explains_closure.then(|| mark_as_setup_error(error))
 }
 
-async fn greet(connection: &MultiplexedConnection, settings: &RedisConnectionInfo) -> RedisResult<()> {
-    let commands = login(settings, settings.username());
+/// Sends the login commands and checks their replies. If no login is needed, sends `PING` instead to confirm
+/// that the server responds.
+async fn handshake(connection: &MultiplexedConnection, settings: &RedisConnectionInfo) -> RedisResult<()> {
+    let commands = login_commands(settings, settings.username());
     if commands.is_empty() {
-        let answer = connection.clone().send_packed_command(&cmd("PING")).await;
-        // Any reply will do, even an error, except one with which a server closes the connection, or that it gives
-        // to every command.
-        return match answer.and_then(Value::extract_error) {
+        let reply = connection.clone().send_packed_command(&cmd("PING")).await;
+        // Most error replies still prove that the server responds, so accept them. Fail only if the
+        // connection broke, if the server will not serve this connection, or if it requires a password.
+        return match reply.and_then(Value::extract_error) {
             Err(error)
-                if error.is_io_error() || refuses_everybody(&error) || error.code() == Some("NOAUTH") =>
+                if error.is_io_error() || is_server_unusable(&error) || error.code() == Some("NOAUTH") =>
             {
                 Err(error)
             }
             _ => Ok(()),
         };
     }
-    match say(connection, &commands).await {
-        // The error of Redis before version 6 for a user name.
+    match send_all(connection, &commands).await {
+        // Before version 6, Redis has no user names and rejects `AUTH user password`. Retry with only the
+        // password.
         Err(error) if error.to_string().contains("wrong number of arguments for 'auth'") => {
-            say(connection, &login(settings, None)).await
+            send_all(connection, &login_commands(settings, None)).await
         }
-        said => said,
+        result => result,
     }
 }
 
-/// The commands that log in.
-fn login(settings: &RedisConnectionInfo, user: Option<&str>) -> Vec<Cmd> {
+/// Returns the commands that authenticate as `user`, and select the protocol and the database. The list is
+/// empty if the settings need none of those steps.
+fn login_commands(settings: &RedisConnectionInfo, user: Option<&str>) -> Vec<Cmd> {
     let mut commands = Vec::new();
     let password = settings.password();
     if settings.protocol() == ProtocolVersion::RESP3 {
@@ -125,15 +141,17 @@ fn login(settings: &RedisConnectionInfo, user: Option<&str>) -> Vec<Cmd> {
     commands
 }
 
-/// Sends them all at once, in one round trip, but as separate commands: the first refusal then says why, even
-/// when the server closes the connection after it.
-async fn say(connection: &MultiplexedConnection, commands: &[Cmd]) -> RedisResult<()> {
-    let answers = commands.iter().map(|command| {
+/// Sends all `commands` in one round trip, and returns the first error, if any.
+///
+/// The commands are sent separately rather than as a redis-rs pipeline, so that the first error reply is
+/// reported even if the server closes the connection right after sending it.
+async fn send_all(connection: &MultiplexedConnection, commands: &[Cmd]) -> RedisResult<()> {
+    let replies = commands.iter().map(|command| {
         let mut connection = connection.clone();
         async move { connection.send_packed_command(command).await?.extract_error() }
     });
-    let answers: RedisResult<Vec<Value>> = join_all(answers).await.into_iter().collect();
-    answers.map(drop)
+    let replies: RedisResult<Vec<Value>> = join_all(replies).await.into_iter().collect();
+    replies.map(drop)
 }
 
 #[cfg(test)]
@@ -142,17 +160,19 @@ mod tests {
 
     use super::*;
 
+    /// Returns the login commands for `url`, each as a line of words separated by spaces.
     fn commands(url: &str, user: Option<&str>) -> Vec<String> {
-        let info = url.into_connection_info().expect("a URL");
+        let info = url.into_connection_info().expect("the URL should be valid");
         let words = |command: &Cmd| {
-            let packed = String::from_utf8(command.get_packed_command()).expect("text");
+            let packed =
+                String::from_utf8(command.get_packed_command()).expect("the command should be UTF-8");
             packed.split("\r\n").skip(2).step_by(2).collect::<Vec<_>>().join(" ")
         };
-        login(info.redis_settings(), user).iter().map(words).collect()
+        login_commands(info.redis_settings(), user).iter().map(words).collect()
     }
 
     #[test]
-    fn a_login_sends_what_the_settings_require_and_no_more() {
+    fn login_sends_only_the_commands_that_the_settings_require() {
         for (url, user, expected) in [
             ("redis://a", None, &[][..]),
             ("redis://:secret@a", None, &["AUTH secret"]),

@@ -1,4 +1,6 @@
 //! Creates a lock manager, or its builder, from a list of server URLs.
+//!
+//! These functions are shortcuts that create one `RedisBackend` for each URL and choose the async runtime.
 
 #[cfg(not(feature = "tokio"))]
 use redlock_core::SmolRuntime;

@@ -1,6 +1,10 @@
-//! A queue in front of a Cluster's connection. Written by hand, since that connection accepts only so many
-//! commands at a time, lets later ones overtake those that wait, and has no option against it. A release must
-//! not overtake its acquire.
+//! Keeps the commands for each hash slot in order on a Cluster connection.
+//!
+//! A release must not overtake its acquire, or the acquire would leave a key that blocks other clients until
+//! its TTL expires. However, redis-rs's Cluster connection accepts only a limited number of commands at a
+//! time, and lets new commands overtake the waiting ones, with no option to prevent that. This module
+//! therefore keeps a FIFO queue for each slot. A background task sends a slot's next command only after the
+//! previous command has finished.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -20,43 +24,46 @@ use crate::{
     runtime::{runtime, unconstrained},
 };
 
-/// A Cluster's connection. Commands for one slot take effect in the order of their first polls: each is sent
-/// once the connection has answered the one before, or given it up.
+/// A Cluster connection that sends the commands for each hash slot one at a time, in the order in which their
+/// futures were first polled. Each command waits until the previous command has received a reply or failed.
 #[derive(Clone)]
-pub(crate) struct Queued {
+pub(crate) struct OrderedConnection {
     queue: mpsc::UnboundedSender<Event>,
     failover: FailoverCheck,
 }
 
+/// A message to the `Dispatcher` task.
 enum Event {
-    /// The slot is that of all keys of the command.
-    Asked(Option<Slot>, Command),
-    Answered(Option<Slot>),
+    /// A caller wants to send this command. All keys of the command are in the given slot.
+    Submitted(Option<Slot>, QueuedCommand),
+    /// The command that was in flight for this slot has finished, so the next command can be sent.
+    Finished(Option<Slot>),
 }
 
-/// A command that starts when it gets the connection, unless its caller has gone.
-type Command = Box<dyn FnOnce(ClusterConnection) -> Sending + Send>;
+/// A queued command. Calling it with the connection returns the future that sends it. That future sends
+/// nothing if the caller has stopped waiting for the reply.
+type QueuedCommand = Box<dyn FnOnce(ClusterConnection) -> Sending + Send>;
 type Sending = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-impl Queued {
-    /// A task on the caller's runtime processes the queue.
+impl OrderedConnection {
+    /// Wraps `connection`, and spawns the task that processes the queues on the caller's runtime.
     pub(crate) fn new(connection: ClusterConnection) -> Self {
         let (queue, events) = mpsc::unbounded_channel();
-        let passing = Passing { connection, answered: queue.downgrade(), waiting: HashMap::new() };
+        let dispatcher = Dispatcher { connection, events: queue.downgrade(), waiting: HashMap::new() };
         if let Some(runtime) = runtime() {
-            runtime.spawn(Box::pin(unconstrained(passing.run(events))));
+            runtime.spawn(Box::pin(unconstrained(dispatcher.run(events))));
         }
         Self { queue, failover: FailoverCheck::default() }
     }
 
-    /// Whether the task has ended, with its runtime.
+    /// Returns whether the dispatcher task has ended, which happens when its runtime shuts down.
     pub(crate) fn is_closed(&self) -> bool {
         self.queue.is_closed()
     }
 
-    /// Sends a command once it is its turn.
+    /// Queues `command` behind the earlier commands for its slot, and waits for its reply.
     pub(crate) async fn send(&self, command: Cmd) -> RedisResult<Value> {
-        let (sender, answer) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let slot = first_key(&command).map(Slot::for_key);
         let failover = self.failover.clone();
         let begin = move |mut connection: ClusterConnection| -> Sending {
@@ -73,47 +80,53 @@ impl Queued {
                 drop(sender.send(reply));
             })
         };
-        // If the task has ended with its runtime, the sender of the answer is dropped, too.
-        drop(self.queue.send(Event::Asked(slot, Box::new(begin))));
-        answer.await.unwrap_or_else(|_| Err(RedisError::from((ErrorKind::Io, TASK_ENDED))))
+        // If the dispatcher task has ended, the command is dropped together with its reply channel. The next
+        // line turns that into an error.
+        drop(self.queue.send(Event::Submitted(slot, Box::new(begin))));
+        receiver.await.unwrap_or_else(|_| Err(RedisError::from((ErrorKind::Io, TASK_ENDED))))
     }
 }
 
-/// The task that sends the commands.
-struct Passing {
+/// The state of the background task that sends the queued commands.
+struct Dispatcher {
     connection: ClusterConnection,
-    answered: mpsc::WeakUnboundedSender<Event>,
-    /// For each slot with a command in flight: the commands behind it.
-    waiting: HashMap<Option<Slot>, VecDeque<Command>>,
+    /// The channel on which finished commands notify this task. The sender is weak, so that the task ends
+    /// when the last `OrderedConnection` is dropped.
+    events: mpsc::WeakUnboundedSender<Event>,
+    /// The commands that are waiting in each slot. A slot has an entry exactly while it has a command in
+    /// flight.
+    waiting: HashMap<Option<Slot>, VecDeque<QueuedCommand>>,
 }
 
-impl Passing {
+impl Dispatcher {
     async fn run(mut self, mut events: mpsc::UnboundedReceiver<Event>) {
         while let Some(event) = events.recv().await {
             match event {
-                Event::Asked(slot, command) => match self.waiting.get_mut(&slot) {
-                    Some(behind) => behind.push_back(command),
+                Event::Submitted(slot, command) => match self.waiting.get_mut(&slot) {
+                    Some(queue) => queue.push_back(command),
                     None => {
                         self.waiting.insert(slot, VecDeque::from([command]));
-                        self.next(slot);
+                        self.send_next(slot);
                     }
                 },
-                Event::Answered(slot) => self.next(slot),
+                Event::Finished(slot) => self.send_next(slot),
             }
         }
     }
 
-    /// Sends the next command of a slot that has none in flight.
-    fn next(&mut self, slot: Option<Slot>) {
+    /// Sends the next waiting command for `slot`, or removes the slot's entry if no command is waiting. The
+    /// slot must not have a command in flight.
+    fn send_next(&mut self, slot: Option<Slot>) {
         while let Some(command) = self.waiting.get_mut(&slot).and_then(VecDeque::pop_front) {
             let mut sending = command(self.connection.clone());
-            // It is ready at once when its caller has gone.
-            let began = sending.as_mut().poll(&mut Context::from_waker(Waker::noop()));
-            if began.is_pending()
+            // If the caller has stopped waiting, the future completes on this first poll without sending
+            // anything, and the loop moves on to the next command.
+            let first_poll = sending.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+            if first_poll.is_pending()
                 && let Some(runtime) = runtime()
             {
-                let turn = Turn { slot, answered: self.answered.clone() };
-                runtime.spawn(Box::pin(unconstrained(finish(sending, turn))));
+                let guard = SlotGuard { slot, events: self.events.clone() };
+                runtime.spawn(Box::pin(unconstrained(finish(sending, guard))));
                 return;
             }
         }
@@ -121,35 +134,37 @@ impl Passing {
     }
 }
 
-async fn finish(sending: Sending, turn: Turn) {
-    // Dropped after the command, even if that panics.
-    let _turn = turn;
+/// Runs a command to completion, and then lets the next command for its slot start.
+async fn finish(sending: Sending, guard: SlotGuard) {
+    // The guard is dropped when the command completes, or when it panics.
+    let _guard = guard;
     sending.await;
 }
 
-/// A command's turn at the head of its slot. However it ends, the next command follows: a task that panics
-/// must not block those behind it forever.
-struct Turn {
+/// Tells the dispatcher, when dropped, that the command in flight for `slot` has finished. Doing this in
+/// `Drop` ensures that a command that panics does not block its slot forever.
+struct SlotGuard {
     slot: Option<Slot>,
-    answered: mpsc::WeakUnboundedSender<Event>,
+    events: mpsc::WeakUnboundedSender<Event>,
 }
 
-impl Drop for Turn {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
-        if let Some(answered) = self.answered.upgrade() {
-            drop(answered.send(Event::Answered(self.slot)));
+        if let Some(events) = self.events.upgrade() {
+            drop(events.send(Event::Finished(self.slot)));
         }
     }
 }
 
-/// Whether the connection accepts no more commands: it ends with its runtime only, and else recovers by
-/// itself when one of its servers is gone.
-pub(crate) fn has_ended(error: &RedisError) -> bool {
+/// Returns whether `error` means that a background task of the connection has ended, so that the connection
+/// must be replaced. That happens only when the runtime shuts down. redis-rs recovers from other failures,
+/// such as the loss of a server, by itself.
+pub(crate) fn is_task_ended(error: &RedisError) -> bool {
     let text = error.to_string();
     text.contains(TASK_ENDED) || text.contains(CLUSTER_TASK_ENDED)
 }
 
-/// Returns the first key of an `EVAL`.
+/// Returns the first key of an `EVAL` command, which determines the command's hash slot.
 fn first_key(command: &Cmd) -> Option<&[u8]> {
     let mut arguments = command.args_iter();
     let key = arguments.nth(FIRST_KEY)?;
@@ -159,10 +174,12 @@ fn first_key(command: &Cmd) -> Option<&[u8]> {
     }
 }
 
-/// After `EVAL`, the script and the number of keys.
+/// The index of the first key in an `EVAL` command. It follows the command name, the script and the key
+/// count.
 const FIRST_KEY: usize = 3;
+/// The error message for a command that was dropped because the task that sends it has ended.
 const TASK_ENDED: &str = "the connection's runtime has been shut down";
-/// The error of redis-rs for a cluster connection whose task has ended.
+/// The start of redis-rs's error message when the task of its Cluster connection has ended.
 const CLUSTER_TASK_ENDED: &str = "redis_cluster: Unable to";
 
 #[cfg(test)]
@@ -177,20 +194,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_that_panics_while_it_waits_ends_its_turn() {
+    fn panicking_command_does_not_block_its_hash_slot() {
         let (queue, mut events) = mpsc::unbounded_channel();
         let slot = Some(Slot::for_key(b"x"));
-        let mut waited = false;
+        let mut was_polled = false;
         let sending: Sending = Box::pin(poll_fn(move |_| {
-            assert!(!waited, "out of order");
-            waited = true;
+            assert!(!was_polled, "this command deliberately panics on its second poll");
+            was_polled = true;
             Poll::Pending
         }));
-        let mut finishing = pin!(finish(sending, Turn { slot, answered: queue.downgrade() }));
+        let mut finishing = pin!(finish(sending, SlotGuard { slot, events: queue.downgrade() }));
         let mut cx = Context::from_waker(Waker::noop());
         assert!(finishing.as_mut().poll(&mut cx).is_pending());
-        assert!(events.try_recv().is_err(), "it is in flight");
+        assert!(events.try_recv().is_err(), "the slot should stay busy while the command is in flight");
         catch_unwind(AssertUnwindSafe(|| finishing.as_mut().poll(&mut cx))).unwrap_err();
-        assert!(matches!(events.try_recv(), Ok(Event::Answered(ended)) if ended == slot));
+        assert!(matches!(events.try_recv(), Ok(Event::Finished(ended)) if ended == slot));
     }
 }

@@ -8,23 +8,26 @@ use std::cell::RefCell;
 use redis::{Cmd, RedisWrite as _};
 use redlock_core::redis::{Argument, Command};
 
+/// A redis-rs command that is ready to be sent.
 pub(crate) struct Packed {
-    /// In a box, as several futures have room for it.
+    /// The command. It is boxed to keep the futures that carry it small.
     pub(crate) command: Box<Cmd>,
-    /// Whether it needs no more memory than most.
-    is_usual: bool,
+    /// Whether the command is small enough to return to the pool. Pooling large commands would waste memory.
+    is_reusable: bool,
 }
 
 impl Packed {
-    pub(crate) fn new(given: &Command<'_>) -> Self {
-        // At the end of a thread, there are no spare ones any more.
-        let spare = SPARE.try_with(|spare| spare.borrow_mut().pop()).ok().flatten();
-        let mut command = spare.unwrap_or_else(|| Box::new(Cmd::with_capacity(8, USUAL_TEXT)));
-        let mut text = 0;
-        command.arg(given.name());
-        given.for_each_argument(|argument| match argument {
+    /// Converts `source` into a redis-rs command, using a buffer from this thread's pool if one is available.
+    pub(crate) fn new(source: &Command<'_>) -> Self {
+        // `try_with` fails if the thread is exiting and its pool has been destroyed. Allocate in that case
+        // too.
+        let pooled = POOL.try_with(|pool| pool.borrow_mut().pop()).ok().flatten();
+        let mut command = pooled.unwrap_or_else(|| Box::new(Cmd::with_capacity(8, BUFFER_BYTES)));
+        let mut text_bytes = 0;
+        command.arg(source.name());
+        source.for_each_argument(|argument| match argument {
             Argument::Text(word) => {
-                text += word.len();
+                text_bytes += word.len();
                 command.arg(word);
             }
             Argument::Side(key) => command.write_arg_fmt(key),
@@ -32,30 +35,33 @@ impl Packed {
                 command.arg(number);
             }
         });
-        Self { command, is_usual: text <= USUAL_TEXT }
+        Self { command, is_reusable: text_bytes <= BUFFER_BYTES }
     }
 
-    /// Leaves its memory to a later command of this thread.
+    /// Clears the command and returns it to this thread's pool, unless the command is large or the pool is
+    /// full.
     pub(crate) fn recycle(mut self) {
         self.command.clear();
-        let _ = SPARE.try_with(|spare| {
-            let mut spare = spare.borrow_mut();
-            if self.is_usual && spare.len() < MAX_SPARE {
-                spare.push(self.command);
+        let _ = POOL.try_with(|pool| {
+            let mut pool = pool.borrow_mut();
+            if self.is_reusable && pool.len() < MAX_POOL_SIZE {
+                pool.push(self.command);
             }
         });
     }
 }
 
 thread_local! {
-    #[allow(clippy::vec_box, reason = "the boxes are used again, too")]
-    static SPARE: RefCell<Vec<Box<Cmd>>> = const { RefCell::new(Vec::new()) };
+    /// This thread's cleared commands, ready for reuse.
+    #[allow(clippy::vec_box, reason = "the pool reuses the boxes as well as the commands' buffers")]
+    static POOL: RefCell<Vec<Box<Cmd>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The bytes of a hash, a token and a name.
-const USUAL_TEXT: usize = 200;
-/// About 100 kB for each thread.
-const MAX_SPARE: usize = 256;
+/// The initial capacity of a command's buffer, and the most text that a command may contain to be pooled. It
+/// is enough for a script's hash, a lock token and a typical resource name.
+const BUFFER_BYTES: usize = 200;
+/// The most commands that a thread's pool keeps. A full pool takes about 100 kB.
+const MAX_POOL_SIZE: usize = 256;
 
 #[cfg(test)]
 mod tests {
@@ -70,15 +76,16 @@ mod tests {
         Packed::new(&Command::release(&Release::new(&name, &token, Duration::MAX)))
     }
 
+    /// Also checks that a reused buffer contains nothing from its previous command.
     #[test]
-    fn a_thread_keeps_few_commands_and_no_large_one_and_nothing_of_them_is_sent_again() {
-        let (spare, first) = (|| SPARE.with_borrow(Vec::len), release("a").command.get_packed_command());
-        release(&"x".repeat(USUAL_TEXT)).recycle();
-        assert_eq!(spare(), 0);
-        let many: Vec<_> = (0..2 * MAX_SPARE).map(|_| release("b")).collect();
+    fn command_pool_is_bounded_and_skips_large_commands() {
+        let (pool_size, first) = (|| POOL.with_borrow(Vec::len), release("a").command.get_packed_command());
+        release(&"x".repeat(BUFFER_BYTES)).recycle();
+        assert_eq!(pool_size(), 0);
+        let many: Vec<_> = (0..2 * MAX_POOL_SIZE).map(|_| release("b")).collect();
         many.into_iter().for_each(Packed::recycle);
-        assert_eq!(spare(), MAX_SPARE);
+        assert_eq!(pool_size(), MAX_POOL_SIZE);
         assert_eq!(release("a").command.get_packed_command(), first);
-        assert_eq!(spare(), MAX_SPARE - 1);
+        assert_eq!(pool_size(), MAX_POOL_SIZE - 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Hides the differences between tokio and smol from the rest of the adapter.
 //!
-//! redis-rs supports both runtimes, and chooses one each time it connects. The adapter has to spawn its own tasks
-//! on the same runtime.
+//! redis-rs supports both runtimes, and chooses one each time it connects. The adapter has to spawn its own
+//! tasks on the same runtime.
 
 use std::sync::Arc;
 
@@ -11,28 +11,30 @@ use redlock_core::SmolRuntime;
 #[cfg(feature = "tokio")]
 use redlock_core::TokioRuntime;
 
-/// The runtime of the caller, as redis-rs finds it: tokio inside of its context, and smol elsewhere. `None`
-/// outside of tokio, if only tokio is compiled in.
+/// Returns the runtime that redis-rs would choose for the caller: tokio inside a tokio runtime, and smol
+/// otherwise. Returns `None` outside a tokio runtime if the `smol` feature is disabled.
 pub(crate) fn runtime() -> Option<Arc<dyn Runtime>> {
     #[cfg(feature = "tokio")]
     if let Ok(runtime) = TokioRuntime::try_current() {
         return Some(Arc::new(runtime.bound()));
     }
     #[cfg(feature = "smol")]
-    let elsewhere: Option<Arc<dyn Runtime>> = Some(Arc::new(SmolRuntime::new()));
+    let fallback: Option<Arc<dyn Runtime>> = Some(Arc::new(SmolRuntime::new()));
     #[cfg(not(feature = "smol"))]
-    let elsewhere = None;
-    elsewhere
+    let fallback = None;
+    fallback
 }
 
-/// The future without tokio's cooperative budget: a task that has used it up would find redis-rs' queue
-/// "full", and a later request would overtake this one.
+/// Exempts `future` from tokio's cooperative scheduling, to keep requests in order.
+///
+/// Once a task has used up its budget, tokio makes it yield before it can add a command to redis-rs's queue,
+/// even if the queue has space. A later request could then overtake that command.
 #[cfg(feature = "tokio")]
 pub(crate) fn unconstrained<F: Future>(future: F) -> impl Future<Output = F::Output> {
     tokio::task::unconstrained(future)
 }
 
-/// Only tasks of tokio have a budget.
+/// Returns `future` unchanged, because only tokio has a cooperative scheduling budget.
 #[cfg(not(feature = "tokio"))]
 pub(crate) fn unconstrained<F: Future>(future: F) -> F {
     future

@@ -1,16 +1,19 @@
-//! What TLS needs.
+//! Makes sure that rustls has a crypto provider before the adapter opens a TLS connection.
+//!
+//! redis-rs does not choose a provider. Unless the program has installed one, rustls picks a provider from
+//! its Cargo features, and panics if they enable none or more than one.
 
-/// Installs a crypto provider for TLS connections, if there is none. redis-rs brings none, and rustls panics
-/// when it finds none, or two.
+/// Installs ring as the default crypto provider of the process, unless a provider is already installed.
 #[cfg(any(feature = "smol-rustls", feature = "tokio-rustls"))]
 pub(crate) fn install_crypto_provider() {
     use rustls::crypto::{CryptoProvider, ring};
 
-    // rustls prefers aws-lc, for its post-quantum algorithms. A program that wants it installs it, and keeps it.
-    #[allow(deprecated, reason = "of rustls 0.23.48 and later")]
+    // rustls recommends aws-lc instead of ring, because aws-lc has post-quantum algorithms. A program that
+    // wants aws-lc can install it first, and this function then leaves it in place.
+    #[allow(deprecated, reason = "rustls deprecates the ring provider since 0.23.48")]
     let provider = ring::default_provider;
     if CryptoProvider::get_default().is_none() {
-        // An error means that another thread was faster, which is as good.
+        // Ignore the error, which only means that another thread has just installed a provider.
         let _ = provider().install_default();
     }
 }

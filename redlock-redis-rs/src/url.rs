@@ -1,50 +1,55 @@
-//! Reads URLs by redis-rs, and prints addresses.
+//! Parses server URLs, and formats server addresses for node names.
+//!
+//! redis-rs silently ignores the parts of a URL that it does not know, so a mistake could make a node lock in
+//! the wrong database. Each URL is therefore checked against a table of supported schemes and parameters
+//! before redis-rs parses it.
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisError};
 use redlock_core::node_url::{OpenError, Path, Scheme, check};
 
-/// The server at a URL.
-pub(crate) fn of_server(url: &str) -> Result<ConnectionInfo, OpenError> {
+/// Parses the URL of a standalone server.
+pub(crate) fn parse_server(url: &str) -> Result<ConnectionInfo, OpenError> {
     parse(url, &SERVER)
 }
 
-/// Some servers of a Cluster.
+/// Parses the URLs of the servers through which a node discovers its Cluster.
 #[cfg(feature = "cluster")]
-pub(crate) fn of_cluster(
+pub(crate) fn parse_cluster(
     urls: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Result<Vec<ConnectionInfo>, OpenError> {
     urls.into_iter().map(|url| parse(url.as_ref(), &CLUSTER)).collect()
 }
 
-/// Some Sentinels.
+/// Parses the URLs of Sentinels.
 #[cfg(feature = "sentinel")]
-pub(crate) fn of_sentinels(
+pub(crate) fn parse_sentinels(
     urls: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> Result<Vec<ConnectionInfo>, OpenError> {
     urls.into_iter().map(|url| parse(url.as_ref(), &SENTINEL)).collect()
 }
 
+/// Checks `url` against `schemes`, and then parses it with redis-rs. Errors never quote the URL.
 fn parse(url: &str, schemes: &[Scheme]) -> Result<ConnectionInfo, OpenError> {
     check(url, schemes)?;
     url.into_connection_info().map_err(|error| {
-        let words = error.to_string();
-        // The detail may contain a part of the URL.
-        let known = words.strip_suffix(error.detail().unwrap_or_default()).unwrap_or_default();
-        if known.contains("TLS") {
+        let message = error.to_string();
+        // Remove the error's detail, because it may quote a part of the URL, and URLs can contain passwords.
+        let summary = message.strip_suffix(error.detail().unwrap_or_default()).unwrap_or_default();
+        if summary.contains("TLS") {
             return OpenError::Client(
                 "the URL requires TLS; enable the `tokio-rustls` or `smol-rustls` feature of redlock-redis-rs".to_owned(),
             );
         }
-        OpenError::Client(format!("redis-rs does not accept the URL: {}", known.trim_end_matches(": ")))
+        OpenError::Client(format!("redis-rs does not accept the URL: {}", summary.trim_end_matches(": ")))
     })
 }
 
-/// The error of redis-rs for settings that it does not accept.
-pub(crate) fn refused(error: RedisError) -> OpenError {
+/// Converts the error that redis-rs returns for invalid client settings into an `OpenError`.
+pub(crate) fn to_open_error(error: RedisError) -> OpenError {
     OpenError::Client(error.to_string())
 }
 
-/// A server's address; an IPv6 address is in brackets, as the port needs.
+/// Formats a server's address. An IPv6 address is put in brackets to separate it from the port.
 pub(crate) fn address(server: &ConnectionInfo) -> String {
     match server.addr() {
         ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } if host.contains(':') => {
@@ -54,21 +59,24 @@ pub(crate) fn address(server: &ConnectionInfo) -> String {
     }
 }
 
+/// Formats the addresses of `servers` as a comma-separated list.
 #[cfg(any(feature = "cluster", feature = "sentinel"))]
 pub(crate) fn addresses(servers: &[ConnectionInfo]) -> String {
     servers.iter().map(address).collect::<Vec<_>>().join(",")
 }
 
+/// The URL forms that are accepted for a standalone server.
 const SERVER: [Scheme; 7] = [
     Scheme::new("redis", Path::Database).parameters(PROTOCOL),
     Scheme::new("valkey", Path::Database).parameters(PROTOCOL),
     Scheme::new("rediss", Path::Database).parameters(PROTOCOL).fragments(INSECURE),
     Scheme::new("valkeys", Path::Database).parameters(PROTOCOL).fragments(INSECURE),
-    Scheme::new("redis+unix", Path::Socket).parameters(OF_SOCKET),
-    Scheme::new("valkey+unix", Path::Socket).parameters(OF_SOCKET),
-    Scheme::new("unix", Path::Socket).parameters(OF_SOCKET),
+    Scheme::new("redis+unix", Path::Socket).parameters(SOCKET_PARAMETERS),
+    Scheme::new("valkey+unix", Path::Socket).parameters(SOCKET_PARAMETERS),
+    Scheme::new("unix", Path::Socket).parameters(SOCKET_PARAMETERS),
 ];
-/// Without `protocol`: this crate chooses it.
+/// The URL forms that are accepted for a Cluster. They have no `protocol` parameter, because this crate
+/// always uses RESP3 for a Cluster that it opens from URLs.
 #[cfg(feature = "cluster")]
 const CLUSTER: [Scheme; 4] = [
     Scheme::new("redis", Path::Database),
@@ -76,7 +84,8 @@ const CLUSTER: [Scheme; 4] = [
     Scheme::new("rediss", Path::Database).fragments(INSECURE),
     Scheme::new("valkeys", Path::Database).fragments(INSECURE),
 ];
-/// A Sentinel has no databases, and the master's is not in its URL.
+/// The URL forms that are accepted for a Sentinel. They have no database path, because Sentinels have no
+/// databases and the master's database is configured separately.
 #[cfg(feature = "sentinel")]
 const SENTINEL: [Scheme; 4] = [
     Scheme::new("redis", Path::None).parameters(PROTOCOL),
@@ -85,7 +94,7 @@ const SENTINEL: [Scheme; 4] = [
     Scheme::new("valkeys", Path::None).parameters(PROTOCOL).fragments(INSECURE),
 ];
 const PROTOCOL: &[&str] = &["protocol"];
-const OF_SOCKET: &[&str] = &["db", "user", "pass", "protocol"];
+const SOCKET_PARAMETERS: &[&str] = &["db", "user", "pass", "protocol"];
 /// With the `tls-rustls-insecure` feature of redis-rs, `#insecure` accepts any certificate. Without that
 /// feature, rustls connections to such a URL fail.
 const INSECURE: &[&str] = &["insecure"];

@@ -1,4 +1,8 @@
-//! The connection over which keys are watched.
+//! Opens the connection on which a node receives release notifications.
+//!
+//! The core uses Redis's client-side caching (`CLIENT TRACKING`) to learn when a lock's key changes. The
+//! server sends those invalidations as RESP3 push messages, and this module forwards them from redis-rs to
+//! the core.
 
 use std::sync::Arc;
 
@@ -8,31 +12,32 @@ use redlock_core::redis::{Reports, Tracking};
 use crate::{
     connection::{Connection, LazyConnection},
     connector::Connector,
-    error::{classify, refusal},
+    error::{classify, mark_as_setup_error},
 };
 
-/// Watches keys of the server that `connector` leads to.
+/// Returns the configuration that the core needs to watch keys on the server of `connector`.
 pub(crate) fn tracking(connector: Arc<Connector>) -> Tracking<Connection<LazyConnection>> {
     let connect = move |reports| -> redlock_core::BoxFuture<_> {
         let connector = connector.clone();
         Box::pin(async move {
-            let pass_on = move |push| {
-                pass_on(&reports, &push);
+            let on_push = move |push| {
+                forward_push(&reports, &push);
                 Ok::<_, ()>(())
             };
-            match connector.connect_to_watch(pass_on).await {
+            match connector.connect_to_watch(on_push).await {
                 Ok(connection) => Ok(Connection::Server(connection)),
                 Err(error) if error.is_connection_dropped() && !error.is_connection_refusal() => {
                     Err(classify(error).disconnected())
                 }
-                Err(error) => Err(classify(refusal(error))),
+                Err(error) => Err(classify(mark_as_setup_error(error))),
             }
         })
     };
     Tracking { connect: Arc::new(connect), reread: None }
 }
 
-fn pass_on(reports: &Reports, push: &PushInfo) {
+/// Tells the core which keys a push message invalidates, or that the connection was lost.
+fn forward_push(reports: &Reports, push: &PushInfo) {
     match (&push.kind, &push.data[..]) {
         (PushKind::Invalidate, [Value::Array(names)]) => {
             for name in names {
@@ -41,7 +46,7 @@ fn pass_on(reports: &Reports, push: &PushInfo) {
                 }
             }
         }
-        // All keys: they have been flushed.
+        // An invalidation without a list of keys means that the database was flushed.
         (PushKind::Invalidate, _) => reports.all_changed(),
         (PushKind::Disconnection, _) => reports.lost(),
         _ => {}

@@ -1,11 +1,12 @@
-//! The request that reads keys, and the types that describe their holders.
+//! The request that reads the state of keys, and the types that describe who holds them. These types keep
+//! only the first 8 bytes of a key's value, so they identify a holder without revealing its lock token.
 
 use std::{fmt, time::Duration};
 
 use crate::{
     backend::note,
     resources::Resources,
-    token::{SHARED, Token},
+    token::{SHARED_MARKER, Token},
 };
 
 /// A request to read the state of keys, for [`LockBackend::inspect`](crate::LockBackend::inspect).
@@ -88,7 +89,7 @@ impl KeyState {
         match self {
             Self::Free => Self::Free,
             Self::Held { holder, remaining, .. } => {
-                Self::Held { holder, remaining, note: Some(note::foreign(text)) }
+                Self::Held { holder, remaining, note: Some(note::sanitize(text)) }
             }
         }
     }
@@ -115,14 +116,14 @@ impl HolderPrefix {
     #[must_use]
     pub fn of(value: &[u8]) -> Self {
         let mut prefix = [0; Token::PREFIX_LEN];
-        prefix.iter_mut().zip(value).for_each(|(byte, of_value)| *byte = *of_value);
+        prefix.iter_mut().zip(value).for_each(|(byte, value_byte)| *byte = *value_byte);
         Self(prefix)
     }
 
     /// Returns whether the key is held by the readers of a [shared lock](crate::LockRequest::shared).
     #[must_use]
     pub fn is_shared(self) -> bool {
-        self.0 == *SHARED.as_bytes()
+        self.0 == *SHARED_MARKER.as_bytes()
     }
 }
 
@@ -146,8 +147,8 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// That of the first key with a note.
-    pub(crate) fn of(states: Vec<KeyState>) -> Option<Self> {
+    /// Returns the holder of the first key that has a note, or `None` if no key has a note.
+    pub(crate) fn first_with_note(states: Vec<KeyState>) -> Option<Self> {
         states.into_iter().find_map(|state| match state {
             KeyState::Held { holder, note: Some(note), .. } => Some(Self { prefix: holder, note }),
             _ => None,
@@ -161,7 +162,7 @@ impl Holder {
 /// `including HOST pid 42: nightly report`.
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.prefix == SHARED {
+        if self.prefix == SHARED_MARKER {
             return write!(f, "including {}", self.note);
         }
         write!(f, "{} ({})", self.prefix, self.note)
@@ -173,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_holder_is_shown_by_the_beginning_of_its_value() {
+    fn holder_is_displayed_as_the_escaped_prefix_of_the_key_value() {
         for (value, shown) in
             [(&b"0123456789abcdef"[..], "01234567"), (b"ab", "ab"), (b"\x00\xff\n", "\\x00\\xff\\n")]
         {

@@ -1,4 +1,6 @@
-//! The note that tells other clients and operators who holds a lock.
+//! The note that tells other clients and operators who holds a lock. A note's length is limited when it is
+//! created. Notes read from a server are also truncated and escaped, because another client may have stored
+//! arbitrary bytes.
 
 use std::{env, fmt, process, sync::Arc};
 
@@ -27,7 +29,8 @@ use crate::formatting::printable;
 /// A note is only informational, and locking never depends on it. Do not put secrets in a note, because any
 /// client that can read the servers' keys can also read the note.
 #[derive(Clone, PartialEq, Eq, Hash)]
-// Thin, as each lock has room for one.
+// `Arc<String>` is one word, whereas `Arc<str>` is two. Every lock reserves space for a note, so the size
+// matters.
 pub struct Note(Arc<String>);
 
 impl Note {
@@ -72,7 +75,7 @@ impl Note {
     /// host name is available, the note omits it. To supply a host name yourself, use [`Note::new`].
     #[must_use]
     pub fn of_process(text: impl AsRef<str>) -> Self {
-        Self::new(described(host().as_deref(), process::id(), text.as_ref()))
+        Self::new(describe_process(host_name().as_deref(), process::id(), text.as_ref()))
     }
 
     /// Returns the note's text. Unlike `Display`, this does not escape unprintable characters.
@@ -108,25 +111,29 @@ impl From<String> for Note {
     }
 }
 
-/// A note of another client, which may have stored anything: cut, on one line, and without characters that
-/// move the cursor or reorder the text around them.
-pub(crate) fn foreign(text: &[u8]) -> String {
+/// Makes untrusted text from a server, such as another client's note, safe to print.
+///
+/// The text is truncated to `Note::MAX_LEN` bytes. Line breaks are escaped, and so are characters that could
+/// move a terminal's cursor or reorder the surrounding text.
+pub(crate) fn sanitize(text: &[u8]) -> String {
     printable(&String::from_utf8_lossy(&text[..text.len().min(Note::MAX_LEN)]))
 }
 
-fn described(host: Option<&str>, pid: u32, text: &str) -> String {
+/// Formats `HOST pid PID: TEXT`, leaving out an unknown host or an empty text.
+fn describe_process(host: Option<&str>, pid: u32, text: &str) -> String {
     let host = host.map_or_else(String::new, |host| format!("{host} "));
     if text.is_empty() { format!("{host}pid {pid}") } else { format!("{host}pid {pid}: {text}") }
 }
 
-fn host() -> Option<String> {
-    let kernels = if cfg!(any(target_os = "linux", target_os = "android")) {
+/// Returns this machine's host name from the kernel or, failing that, from an environment variable.
+fn host_name() -> Option<String> {
+    let from_kernel = if cfg!(any(target_os = "linux", target_os = "android")) {
         std::fs::read_to_string("/proc/sys/kernel/hostname").ok()
     } else {
         None
     };
-    let variable = || ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| env::var(name).ok());
-    let host = kernels.or_else(variable)?;
+    let from_env = || ["HOSTNAME", "COMPUTERNAME"].into_iter().find_map(|name| env::var(name).ok());
+    let host = from_kernel.or_else(from_env)?;
     Some(host.trim().to_owned()).filter(|host| !host.is_empty())
 }
 
@@ -135,43 +142,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_note_is_cut_at_a_character() {
+    fn long_note_is_truncated_at_a_character_boundary() {
         assert_eq!(Note::new("a".repeat(256)).as_str().len(), 256);
         assert_eq!(Note::new("a".repeat(257)).as_str().len(), 256);
-        // 255 would be within the last one.
+        // The euro sign takes 3 bytes, so the limit of 256 bytes falls inside the 86th character.
         let long = Note::new("\u{20ac}".repeat(86));
         assert_eq!((long.as_str().len(), long.as_str().chars().count()), (255, 85));
     }
 
     #[test]
-    fn a_process_is_described_by_what_is_known_of_it() {
-        assert_eq!(described(Some("build-3"), 42, "nightly report"), "build-3 pid 42: nightly report");
-        assert_eq!(described(None, 42, "nightly report"), "pid 42: nightly report");
-        assert_eq!(described(Some("build-3"), 42, ""), "build-3 pid 42");
+    fn process_note_contains_host_pid_and_text_when_available() {
+        assert_eq!(describe_process(Some("build-3"), 42, "nightly report"), "build-3 pid 42: nightly report");
+        assert_eq!(describe_process(None, 42, "nightly report"), "pid 42: nightly report");
+        assert_eq!(describe_process(Some("build-3"), 42, ""), "build-3 pid 42");
         let pid = format!("pid {}: x", process::id());
         assert!(Note::of_process("x").as_str().ends_with(&pid));
         #[cfg(target_os = "linux")]
-        assert_ne!(Note::of_process("x").as_str(), pid, "there is a host name");
+        assert_ne!(Note::of_process("x").as_str(), pid, "on Linux, the note must include the host name");
     }
 
     #[test]
-    fn a_foreign_note_is_one_printable_line() {
+    fn untrusted_note_is_sanitized_to_one_printable_line() {
         for (stored, shown) in [
             (&b"host pid 1: it's \"C:\\\""[..], "host pid 1: it's \"C:\\\""),
             ("n\u{e4}chtlich \u{6771}".as_bytes(), "n\u{e4}chtlich \u{6771}"),
             (b"a\nb\r\x1b[2J\0", "a\\nb\\r\\u{1b}[2J\\0"),
-            // The order of what follows, and no width.
+            // A right-to-left override, which reorders the following text, and a zero-width space.
             ("\u{202e}x\u{200b}".as_bytes(), "\\u{202e}x\\u{200b}"),
             (b"\xff", "\u{fffd}"),
         ] {
-            assert_eq!(foreign(stored), shown);
+            assert_eq!(sanitize(stored), shown);
         }
-        assert_eq!(foreign(&[b'a'; 1_000]).len(), Note::MAX_LEN);
+        assert_eq!(sanitize(&[b'a'; 1_000]).len(), Note::MAX_LEN);
         assert_eq!(Note::new("a\nb").to_string(), "a\\nb");
     }
 
     #[test]
-    fn a_note_takes_a_word_of_each_lock() {
+    fn optional_note_is_the_size_of_one_pointer() {
         assert_eq!(size_of::<Option<Note>>(), size_of::<usize>());
     }
 }

@@ -1,4 +1,6 @@
-//! The requests that the lock manager sends to a node.
+//! The requests that the lock manager sends to a node to change a lock's state. Each struct holds the
+//! arguments of one `LockBackend` method. The structs are non-exhaustive, so fields can be added without
+//! breaking existing backends.
 
 use std::{num::NonZeroU64, time::Duration};
 

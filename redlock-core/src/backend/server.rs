@@ -1,4 +1,6 @@
-//! What a server reports about itself, and which of its settings put locks at risk.
+//! The information that a server reports about itself: its identity, its settings and its clock. The lock
+//! manager uses the identity to give each server only one vote, and the settings to detect servers that can
+//! lose locks.
 
 use std::{
     fmt,
@@ -130,12 +132,14 @@ impl ServerInfo {
         let is_replica = self.role == Some(ServerRole::Replica);
         let was_promoted = self.was_promoted == Some(true);
         let forgets = self.is_persistent == Some(false);
-        let others = [
+        let other_risks = [
             (is_replica, ServerRisk::IsReplica),
             (was_promoted, ServerRisk::WasPromoted),
             (forgets, ServerRisk::ForgetsAtRestart),
         ];
-        evicts.into_iter().chain(others.into_iter().filter_map(|(is, risk)| is.then_some(risk)))
+        evicts
+            .into_iter()
+            .chain(other_risks.into_iter().filter_map(|(applies, risk)| applies.then_some(risk)))
     }
 }
 
@@ -170,6 +174,7 @@ impl fmt::Display for ServerRisk {
     }
 }
 
+/// The value of `maxmemory-policy` with which a server never evicts keys.
 const NO_EVICTION: &str = "noeviction";
 
 #[cfg(test)]
@@ -177,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_has_the_risks_that_it_reveals() {
+    fn server_risks_are_derived_from_the_reported_settings() {
         let risks = |info: &ServerInfo| info.risks().collect::<Vec<_>>();
         let unknown = ServerInfo::default();
         assert_eq!(risks(&unknown), []);
@@ -191,7 +196,11 @@ mod tests {
         assert_eq!(risks(&good), []);
         let evicts = ServerInfo { eviction_policy: Some("volatile-ttl".to_owned()), ..good.clone() };
         assert_eq!(risks(&evicts), [ServerRisk::Evicts { policy: "volatile-ttl".to_owned() }]);
-        assert_eq!(risks(&ServerInfo { max_memory: Some(0), ..evicts }), [], "its memory is never full");
+        assert_eq!(
+            risks(&ServerInfo { max_memory: Some(0), ..evicts }),
+            [],
+            "a server without a memory limit never evicts keys"
+        );
         let replica = ServerInfo { role: Some(ServerRole::Replica), ..good.clone() };
         assert_eq!(risks(&replica), [ServerRisk::IsReplica]);
         let promoted = ServerInfo { was_promoted: Some(true), is_persistent: Some(false), ..good };

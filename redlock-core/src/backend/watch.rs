@@ -1,4 +1,5 @@
-//! The request that waits for a release notification.
+//! The request that waits for a release notification. A client whose acquire was refused sends it, so that
+//! the client can retry as soon as the keys are free instead of waiting for its retry delay to end.
 
 use std::time::Duration;
 

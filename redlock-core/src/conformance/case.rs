@@ -1,4 +1,10 @@
-//! One check under way: its holders, their requests and the replies, and the keys to remove in the end.
+//! Provides the helpers with which the conformance checks are written.
+//!
+//! Each execution of a check gets a `Case`, which generates unique key names and creates test clients
+//! (`Holder`). A client sends a request to the backend and returns an `Exchange`, on which the check makes
+//! its assertions. The case logs the requests and replies, so that a violation can show what led to the
+//! failure. The case also tracks the keys and notes that its clients may have written, and removes them after
+//! the check.
 
 use std::{
     fmt::Debug,
@@ -23,32 +29,41 @@ use crate::{
     token::Token,
 };
 
+mod exchange;
 mod fenced;
 mod noted;
-mod seen;
 
-pub(super) use self::seen::{Life, Refusal, Seen};
+pub(super) use self::exchange::{Exchange, ExpiryWindow, RequestError};
 
+/// The state of one execution of one check. Clones share the same log.
 #[derive(Clone)]
 pub(super) struct Case<'k> {
     pub(super) suite: &'k Suite<'k>,
+    /// The clause of the contract that a violation names, unless the check specifies another clause.
     clause: Clause,
+    /// The name of the check.
     check: &'static str,
+    /// A number that is unique within the suite, and is part of this case's key names and lock tokens.
     number: u64,
-    /// Of keys whose expiry is watched.
+    /// The TTL for keys whose expiry the check tests. It doubles each time the suite repeats the check on a
+    /// slow machine.
     pub(super) ttl: Duration,
     log: Arc<Mutex<Log>>,
 }
 
+/// A record of what a check has done so far, which is used for violation reports and for cleanup.
 #[derive(Default)]
 struct Log {
-    /// Each request, and its reply, if there was one.
+    /// A description of each request or injected fault, with its result. The result is `None` if the request
+    /// is still in flight or was dropped.
     steps: Vec<(String, Option<String>)>,
-    /// The tokens that may be stored, at which keys, and whether they are those of readers.
-    claims: Vec<(Resources, Token, bool)>,
-    /// Those whose notes may be stored.
-    noted: Vec<(Resources, Token)>,
-    holders: u32,
+    /// The locks that may exist on the server. Each entry has the keys, the lock token, and whether the lock
+    /// is shared.
+    locks_to_release: Vec<(Resources, Token, bool)>,
+    /// The keys and lock tokens for which the server may be storing a note.
+    notes_to_remove: Vec<(Resources, Token)>,
+    /// The number of clients that `Case::holder` has created.
+    holder_count: u32,
 }
 
 impl<'k> Case<'k> {
@@ -62,7 +77,9 @@ impl<'k> Case<'k> {
         Self { suite, clause, check, number, ttl, log: Arc::default() }
     }
 
-    /// A name of this case. All names of a run have the same hash tag, so a Cluster keeps them on one server.
+    /// Returns a key name that ends in `label` and is unique to this case.
+    ///
+    /// All key names in a run have the same hash tag, so that Redis Cluster stores them on the same server.
     pub(super) fn name(&self, label: &str) -> String {
         format!("{}{label}", self.prefix())
     }
@@ -71,14 +88,14 @@ impl<'k> Case<'k> {
         format!("{{conformance-{:016x}}}:{}:", self.suite.run, self.number)
     }
 
-    /// A client with a token of its own.
+    /// Creates a client with a new, unique lock token.
     pub(super) fn holder(&self) -> Holder<'k> {
         let mut log = self.log();
-        let letter = char::from(b'A' + (log.holders % 26) as u8);
-        log.holders += 1;
-        let (holders, run) = (log.holders, self.suite.run);
+        let letter = char::from(b'A' + (log.holder_count % 26) as u8);
+        log.holder_count += 1;
+        let (holder_count, run) = (log.holder_count, self.suite.run);
         drop(log);
-        let token = format!("{:04x}{holders:04x}{run:016x}{run:016x}", self.number);
+        let token = format!("{:04x}{holder_count:04x}{run:016x}{run:016x}", self.number);
         self.holder_with(letter, &token)
     }
 
@@ -86,8 +103,9 @@ impl<'k> Case<'k> {
         std::array::from_fn(|_| self.holder())
     }
 
+    /// Creates a client that uses the given lock token, and appears in the log as `letter`.
     pub(super) fn holder_with(&self, letter: char, token: &str) -> Holder<'k> {
-        let token = token.parse().expect("hex digits that are made here");
+        let token = token.parse().expect("the suite generates only valid hexadecimal lock tokens");
         let timeout = self.suite.timeout;
         Holder {
             case: self.clone(),
@@ -97,47 +115,53 @@ impl<'k> Case<'k> {
             timeout,
             eager: false,
             shared: false,
-            quiet: false,
+            unlogged: false,
         }
     }
 
-    pub(super) fn violation(&self, expected: impl Into<String>, seen: impl Into<String>) -> Violation {
-        self.violation_of(self.clause, expected, seen)
+    /// Creates a violation of the clause that this check tests.
+    pub(super) fn violation(&self, expected: impl Into<String>, actual: impl Into<String>) -> Violation {
+        self.violation_of(self.clause, expected, actual)
     }
 
+    /// Creates a violation of `clause`, which may differ from the clause that this check tests.
     pub(super) fn violation_of(
         &self,
         clause: Clause,
         expected: impl Into<String>,
-        seen: impl Into<String>,
+        actual: impl Into<String>,
     ) -> Violation {
-        self.violation_at(None, clause, expected, seen)
+        self.violation_at(None, clause, expected, actual)
     }
 
-    /// A violation by one step. Of many that were under way at once, it shows those around this one.
+    /// Creates a violation that includes an excerpt of the log.
+    ///
+    /// `step` is the log index of the request that failed. If many requests were in flight at once, that
+    /// request may be far from the end of the log, so the excerpt shows the steps around it. If `step` is
+    /// `None`, the excerpt shows the most recent steps.
     fn violation_at(
         &self,
         step: Option<usize>,
         clause: Clause,
         expected: impl Into<String>,
-        seen: impl Into<String>,
+        actual: impl Into<String>,
     ) -> Violation {
         let log = self.log();
         let last = log.steps.len();
-        let end = step.map_or(last, |step| last.min(step + 1 + STEPS / 3));
-        let shown = |position: usize| {
-            let (asked, answered) = &log.steps[position];
+        let end = step.map_or(last, |step| last.min(step + 1 + MAX_REPORTED_STEPS / 3));
+        let format_step = |position: usize| {
+            let (request, result) = &log.steps[position];
             let mark =
                 if step == Some(position) && position + 1 < last { "  <- the check failed here" } else { "" };
-            format!("{asked}: {}{mark}", answered.as_deref().unwrap_or("no reply (dropped or in flight)"))
+            format!("{request}: {}{mark}", result.as_deref().unwrap_or("no reply (dropped or in flight)"))
         };
-        let steps = (end.saturating_sub(STEPS)..end).map(shown).collect();
-        Violation { clause, check: self.check, steps, expected: expected.into(), seen: seen.into() }
+        let steps = (end.saturating_sub(MAX_REPORTED_STEPS)..end).map(format_step).collect();
+        Violation { clause, check: self.check, steps, expected: expected.into(), seen: actual.into() }
     }
 
-    /// Records a step that is not a request.
-    pub(super) fn note(&self, done: &str) {
-        self.log().steps.push((done.to_owned(), Some("done".to_owned())));
+    /// Adds an event other than a request, such as an injected fault, to the log that a violation shows.
+    pub(super) fn log_event(&self, event: &str) {
+        self.log().steps.push((event.to_owned(), Some("done".to_owned())));
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -148,96 +172,115 @@ impl<'k> Case<'k> {
         self.suite.runtime.sleep(duration).await;
     }
 
-    /// Checks that the key is free: another client can take and release it.
+    /// Checks that the key is free, by acquiring and releasing it with a new client.
     pub(super) async fn must_be_free(&self, name: &str) -> Result<(), Violation> {
-        let stranger = self.holder();
-        let why = || format!(", because {} should be free", self.shown(&name.into()));
-        stranger.acquire(name, LONG).await.must_as(AcquireReply::Granted, why)?;
-        stranger.release(name).await.must(ReleaseReply::Removed)
+        let prober = self.holder();
+        let why = || format!(", because {} should be free", self.format_names(&name.into()));
+        prober.acquire(name, LONG_TTL).await.must_because(AcquireReply::Granted, why)?;
+        prober.release(name).await.must(ReleaseReply::Removed)
     }
 
-    /// Watches a key until it is gone, which has to happen when it expires.
-    pub(super) async fn watch(&self, name: &str, life: Life) -> Outcome {
-        let stranger = self.holder().quiet();
+    /// Waits until the key expires, and checks that it expires within `window`.
+    ///
+    /// A new client probes the key by repeatedly trying to acquire it. An expiry counts as early only if the
+    /// grant arrived before the window, and as late only if a refused probe started after the window, so a
+    /// slow machine cannot cause a false violation. Returns `TOO_SLOW` if the probes were too far apart to
+    /// rule out an early expiry.
+    pub(super) async fn must_expire_in(&self, name: &str, window: ExpiryWindow) -> Outcome {
+        let prober = self.holder().unlogged();
         let start = self.now();
-        let mut last_there = start;
+        let mut last_seen_held = start;
         loop {
-            let probe = stranger.acquire(name, LONG).await;
-            if probe.answer.as_ref().is_some_and(|answer| answer == &Ok(AcquireReply::Granted)) {
-                stranger.release(name).await.must(ReleaseReply::Removed)?;
-                if probe.answered < life.earliest {
-                    let early = life.earliest - probe.answered;
-                    let expected = format!("{} exists until its TTL has passed", self.shown(&name.into()));
+            let probe = prober.acquire(name, LONG_TTL).await;
+            if probe.result.as_ref().is_some_and(|result| result == &Ok(AcquireReply::Granted)) {
+                prober.release(name).await.must(ReleaseReply::Removed)?;
+                if probe.ended_at < window.earliest {
+                    let early = window.earliest - probe.ended_at;
+                    let expected =
+                        format!("{} exists until its TTL has passed", self.format_names(&name.into()));
                     return Err(self.violation(expected, format!("the key was free {early:?} too early")));
                 }
-                let unseen = life.earliest.saturating_duration_since(last_there);
-                return Ok(if unseen > life.ttl / UNSEEN_SHARE { TOO_SLOW } else { Verdict::Passed });
+                let probe_gap = window.earliest.saturating_duration_since(last_seen_held);
+                return Ok(if probe_gap > window.ttl / MAX_PROBE_GAP_DIVISOR {
+                    TOO_SLOW
+                } else {
+                    Verdict::Passed
+                });
             }
             probe.must(AcquireReply::Refused)?;
-            if probe.asked > life.latest {
-                let late = probe.asked - life.latest;
-                let expected = format!("{} expires when its TTL has passed", self.shown(&name.into()));
-                let seen = format!(
+            if probe.started_at > window.latest {
+                let late = probe.started_at - window.latest;
+                let expected = format!("{} expires when its TTL has passed", self.format_names(&name.into()));
+                let actual = format!(
                     "the key still existed {late:?} after a grace period of {:?}",
-                    life.ttl / LATE_SHARE
+                    window.ttl / LATE_SHARE
                 );
-                return Err(self.violation(expected, seen));
+                return Err(self.violation(expected, actual));
             }
-            last_there = probe.asked;
-            self.sleep((life.ttl / PROBES).max(Duration::from_millis(1))).await;
+            last_seen_held = probe.started_at;
+            self.sleep((window.ttl / PROBES_PER_TTL).max(Duration::from_millis(1))).await;
         }
     }
 
-    /// Waits until the backend works again, and returns how many requests that took.
-    pub(super) async fn recovered(&self) -> Result<u64, Violation> {
-        let (name, stranger) = (self.name("recovery"), self.holder().within(Duration::from_secs(1)));
+    /// Waits until the backend can acquire and release a key again after a fault.
+    ///
+    /// Returns the number of requests that this method sent, for the checks that count the server's commands.
+    /// Returns a violation if the backend still fails after `RECOVERY`.
+    pub(super) async fn wait_for_recovery(&self) -> Result<u64, Violation> {
+        let (name, prober) = (self.name("recovery"), self.holder().with_timeout(Duration::from_secs(1)));
         let start = self.now();
         for requests in 1.. {
-            let seen = stranger.acquire(&name, LONG).await;
-            if seen.answer.as_ref().is_some_and(Result::is_ok) {
-                seen.must(AcquireReply::Granted)?;
-                stranger.release(&name).await.must(ReleaseReply::Removed)?;
+            let exchange = prober.acquire(&name, LONG_TTL).await;
+            if exchange.result.as_ref().is_some_and(Result::is_ok) {
+                exchange.must(AcquireReply::Granted)?;
+                prober.release(&name).await.must(ReleaseReply::Removed)?;
+                // Count the release in addition to the acquires.
                 return Ok(requests + 1);
             }
             if self.now() - start > RECOVERY {
                 let expected =
                     format!("the backend works again within {RECOVERY:?} after the server is back");
-                return Err(self.violation_of(Clause::BoundedByTimeout, expected, seen.outcome()));
+                return Err(self.violation_of(Clause::BoundedByTimeout, expected, exchange.describe()));
             }
             self.sleep(Duration::from_millis(50)).await;
         }
         Ok(0)
     }
 
-    /// Removes the keys and notes that may be left. Errors do not matter here.
+    /// Removes the keys and notes that the check may have left on the server.
+    ///
+    /// Errors are ignored, because the check already has its result.
     pub(super) async fn clean_up(&self) {
-        let noted = std::mem::take(&mut self.log().noted);
-        for (resources, token) in noted {
+        let notes_to_remove = std::mem::take(&mut self.log().notes_to_remove);
+        for (resources, token) in notes_to_remove {
             let remove = Annotate::new(&resources, &token, None, self.suite.timeout);
-            let cut_off = self.suite.runtime.sleep(self.suite.timeout + self.suite.slack);
-            let _ = select(self.suite.backend.annotate(remove), cut_off).await;
+            let deadline = self.suite.runtime.sleep(self.suite.timeout + self.suite.slack);
+            let _ = select(self.suite.backend.annotate(remove), deadline).await;
         }
-        let claims = std::mem::take(&mut self.log().claims);
-        for (resources, token, shared) in claims {
+        let locks_to_release = std::mem::take(&mut self.log().locks_to_release);
+        for (resources, token, shared) in locks_to_release {
             let release = Release { shared, ..Release::new(&resources, &token, self.suite.timeout) };
-            let cut_off = self.suite.runtime.sleep(self.suite.timeout + self.suite.slack);
-            let _ = select(self.suite.backend.release(release), cut_off).await;
+            let deadline = self.suite.runtime.sleep(self.suite.timeout + self.suite.slack);
+            let _ = select(self.suite.backend.release(release), deadline).await;
         }
     }
 
-    fn claim(&self, resources: &Resources, token: &Token, shared: bool) {
+    /// Records that `token` may hold these keys, so that `clean_up` releases them.
+    fn track_for_cleanup(&self, resources: &Resources, token: &Token, shared: bool) {
         let mut log = self.log();
-        let claim = (resources.clone(), token.clone(), shared);
-        if !log.claims.contains(&claim) {
-            log.claims.push(claim);
+        let lock = (resources.clone(), token.clone(), shared);
+        if !log.locks_to_release.contains(&lock) {
+            log.locks_to_release.push(lock);
         }
     }
 
-    fn shown(&self, resources: &Resources) -> String {
+    /// Formats key names for a report. To keep the report short, this method strips the case's prefix,
+    /// truncates long names, and lists at most three names.
+    fn format_names(&self, resources: &Resources) -> String {
         let prefix = self.prefix();
         let name = |name: &str| {
             let name = format!("{:?}", name.replace(&prefix, ""));
-            let short: String = name.chars().take(SHOWN).collect();
+            let short: String = name.chars().take(MAX_NAME_CHARS).collect();
             if short == name { name } else { format!("{short}…") }
         };
         let names: Vec<_> = resources.iter().take(3).map(name).collect();
@@ -252,58 +295,64 @@ impl<'k> Case<'k> {
     }
 }
 
-/// A client that sends requests, with one token.
+/// A test client that sends requests to the backend with its own lock token.
+///
+/// The client does not necessarily hold any key. Its request methods are named after the methods of
+/// `LockBackend`, and record each request in the case's log.
 #[derive(Clone)]
 pub(super) struct Holder<'k> {
     case: Case<'k>,
     backend: &'k dyn LockBackend,
+    /// The letter that identifies this client in the log.
     letter: char,
     pub(super) token: Token,
     timeout: Duration,
-    /// Whether its watches are eager.
+    /// Whether this client's `watch` requests are eager, which allows them to complete on any change to a
+    /// key.
     eager: bool,
-    /// Whether it is a reader.
+    /// Whether this client requests shared (read) locks instead of exclusive locks.
     shared: bool,
-    quiet: bool,
+    /// Whether this client's requests are left out of the log.
+    unlogged: bool,
 }
 
 impl<'k> Holder<'k> {
-    /// The same with another timeout.
-    pub(super) fn within(&self, timeout: Duration) -> Self {
+    /// Returns a client with the same lock token, whose requests use `timeout`.
+    pub(super) fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
     }
 
-    /// The same, with eager watches or others.
+    /// Returns a client with the same lock token, whose `watch` requests have the given `eager` flag.
     pub(super) fn eager(&self, eager: bool) -> Self {
         Self { eager, ..self.clone() }
     }
 
-    /// The same as a reader.
-    pub(super) fn reading(self) -> Self {
+    /// Turns this client into a reader, which requests shared locks.
+    pub(super) fn into_reader(self) -> Self {
         Self { shared: true, ..self }
     }
 
-    /// The same through another instance of the backend.
-    pub(super) fn through(&self, backend: &'k dyn LockBackend) -> Self {
+    /// Returns a client with the same lock token, which sends its requests through `backend`.
+    pub(super) fn with_backend(&self, backend: &'k dyn LockBackend) -> Self {
         Self { backend, ..self.clone() }
     }
 
-    /// The same, whose requests are not recorded.
-    fn quiet(self) -> Self {
-        Self { quiet: true, ..self }
+    /// Stops logging this client's requests, so that repeated probes do not fill a violation report.
+    fn unlogged(self) -> Self {
+        Self { unlogged: true, ..self }
     }
 
     pub(super) async fn acquire(
         &self,
         names: impl Into<Resources> + Send,
         ttl: Duration,
-    ) -> Seen<'k, AcquireReply> {
+    ) -> Exchange<'k, AcquireReply> {
         let resources = names.into();
-        self.case.claim(&resources, &self.token, self.shared);
+        self.case.track_for_cleanup(&resources, &self.token, self.shared);
         let request = Acquire::new(&resources, &self.token, ttl, self.timeout);
         let request = Acquire { shared: self.shared, ..request };
-        self.ask(
-            &format!("sends acquire ({}TTL {ttl:?}) for", self.role()),
+        self.send(
+            &format!("sends acquire ({}TTL {ttl:?}) for", self.shared_label()),
             &resources,
             self.backend.acquire(request),
         )
@@ -314,110 +363,125 @@ impl<'k> Holder<'k> {
         &self,
         names: impl Into<Resources> + Send,
         ttl: Duration,
-    ) -> Seen<'k, AcquireReply> {
+    ) -> Exchange<'k, AcquireReply> {
         let resources = names.into();
         let request = Extend::new(&resources, &self.token, ttl, self.timeout);
         let request = Extend { shared: self.shared, ..request };
-        self.ask(&format!("sends extend (TTL {ttl:?}) for"), &resources, self.backend.extend(request)).await
+        self.send(&format!("sends extend (TTL {ttl:?}) for"), &resources, self.backend.extend(request)).await
     }
 
     pub(super) async fn shorten(
         &self,
         names: impl Into<Resources> + Send,
         ttl: Duration,
-    ) -> Seen<'k, AcquireReply> {
+    ) -> Exchange<'k, AcquireReply> {
         let resources = names.into();
         let request = Shorten::new(&resources, &self.token, ttl, self.timeout);
         let request = Shorten { shared: self.shared, ..request };
-        self.ask(&format!("sends shorten (TTL {ttl:?}) for"), &resources, self.backend.shorten(request)).await
+        self.send(&format!("sends shorten (TTL {ttl:?}) for"), &resources, self.backend.shorten(request))
+            .await
     }
 
-    /// Replaces the token of another holder with this one.
+    /// Sends a `replace` request, which transfers the keys from the client `old` to this client.
     pub(super) async fn replace(
         &self,
         names: impl Into<Resources> + Send,
         old: &Self,
         ttl: Duration,
-    ) -> Seen<'k, AcquireReply> {
+    ) -> Exchange<'k, AcquireReply> {
         let resources = names.into();
-        self.case.claim(&resources, &self.token, self.shared);
+        self.case.track_for_cleanup(&resources, &self.token, self.shared);
         let request = Replace::new(&resources, &old.token, &self.token, ttl, self.timeout);
         let request = Replace { shared: self.shared, ..request };
         let verb = format!("sends replace (from {}'s token, TTL {ttl:?}) for", old.letter);
-        self.ask(&verb, &resources, self.backend.replace(request)).await
+        self.send(&verb, &resources, self.backend.replace(request)).await
     }
 
-    pub(super) async fn release(&self, names: impl Into<Resources> + Send) -> Seen<'k, ReleaseReply> {
+    pub(super) async fn release(&self, names: impl Into<Resources> + Send) -> Exchange<'k, ReleaseReply> {
         let resources = names.into();
         let request = Release { shared: self.shared, ..Release::new(&resources, &self.token, self.timeout) };
-        self.ask("sends release for", &resources, self.backend.release(request)).await
+        self.send("sends release for", &resources, self.backend.release(request)).await
     }
 
-    pub(super) async fn hold_back(&self, names: impl Into<Resources> + Send, ttl: Duration) -> Seen<'k, ()> {
+    pub(super) async fn hold_back(
+        &self,
+        names: impl Into<Resources> + Send,
+        ttl: Duration,
+    ) -> Exchange<'k, ()> {
         let resources = names.into();
         let request = HoldBack::new(&resources, ttl, self.timeout);
         let verb = format!("sends hold_back (TTL {ttl:?}) for");
-        self.ask(&verb, &resources, self.backend.hold_back(request)).await
+        self.send(&verb, &resources, self.backend.hold_back(request)).await
     }
 
-    fn role(&self) -> &'static str {
+    /// Returns the text that marks a reader's `acquire` in the log.
+    fn shared_label(&self) -> &'static str {
         if self.shared { "shared, " } else { "" }
     }
 
-    pub(super) async fn inspect(&self, names: impl Into<Resources> + Send) -> Seen<'k, Vec<KeyState>> {
+    pub(super) async fn inspect(&self, names: impl Into<Resources> + Send) -> Exchange<'k, Vec<KeyState>> {
         let resources = names.into();
         let request = Inspect::new(&resources, self.timeout);
-        self.ask("sends inspect for", &resources, self.backend.inspect(request)).await
+        self.send("sends inspect for", &resources, self.backend.inspect(request)).await
     }
 
-    pub(super) async fn watch(&self, names: impl Into<Resources> + Send) -> Seen<'k, ()> {
+    pub(super) async fn watch(&self, names: impl Into<Resources> + Send) -> Exchange<'k, ()> {
         let resources = names.into();
         let request = Watch::new(&resources, self.timeout);
         let request = Watch { eager: self.eager, shared: self.shared, ..request };
-        self.ask("sends watch for", &resources, self.backend.watch(request)).await
+        self.send("sends watch for", &resources, self.backend.watch(request)).await
     }
 
-    /// Checks that this holder has the keys. An extension by the shortest TTL changes nothing.
+    /// Checks that this client holds the keys.
+    ///
+    /// The client extends the keys by 1 ms. Only the holder can extend a key, and an extension never shortens
+    /// a TTL, so the request proves ownership without changing the expiry time.
     pub(super) async fn must_hold(&self, names: impl Into<Resources> + Send) -> Result<(), Violation> {
         let names = names.into();
-        let why = || format!(", because {} should hold {}", self.letter, self.case.shown(&names));
-        self.extend(names.clone(), Duration::from_millis(1)).await.must_as(AcquireReply::Granted, why)
+        let why = || format!(", because {} should hold {}", self.letter, self.case.format_names(&names));
+        self.extend(names.clone(), Duration::from_millis(1)).await.must_because(AcquireReply::Granted, why)
     }
 
-    async fn ask<T: Debug + Send>(
+    /// Logs a request, waits for its result, and records when the request started and ended.
+    ///
+    /// A faulty backend may ignore the timeout, so this method drops the request once the timeout and the
+    /// suite's slack have passed. `verb` describes the request in the log.
+    async fn send<T: Debug + Send>(
         &self,
         verb: &str,
         resources: &Resources,
         request: impl Future<Output = Result<T, BackendError>> + Send + Unpin,
-    ) -> Seen<'k, T> {
+    ) -> Exchange<'k, T> {
         let case = self.case.clone();
-        let step = (!self.quiet).then(|| {
+        let step = (!self.unlogged).then(|| {
             let mut log = case.log();
-            log.steps.push((format!("{} {verb} {}", self.letter, case.shown(resources)), None));
+            log.steps.push((format!("{} {verb} {}", self.letter, case.format_names(resources)), None));
             log.steps.len() - 1
         });
-        let asked = case.now();
-        let cut_off = case.suite.runtime.sleep(self.timeout.saturating_add(case.suite.slack));
-        let answer = match select(request, cut_off).await {
-            Either::Left((answer, _)) => Some(answer.map_err(Refusal)),
+        let started_at = case.now();
+        let deadline = case.suite.runtime.sleep(self.timeout.saturating_add(case.suite.slack));
+        let result = match select(request, deadline).await {
+            Either::Left((result, _)) => Some(result.map_err(RequestError)),
             Either::Right(_) => None,
         };
-        let seen = Seen { answer, asked, answered: case.now(), timeout: self.timeout, step, case };
+        let exchange =
+            Exchange { result, started_at, ended_at: case.now(), timeout: self.timeout, step, case };
         if let Some(step) = step {
-            let outcome = seen.outcome();
-            seen.case.log().steps[step].1 = Some(outcome);
+            let outcome = exchange.describe();
+            exchange.case.log().steps[step].1 = Some(outcome);
         }
-        seen
+        exchange
     }
 }
 
-/// Longer than any check takes.
-pub(super) const LONG: Duration = Duration::from_secs(600);
-/// How many steps a violation shows.
-const STEPS: usize = 12;
-/// How many characters of a name are shown.
-const SHOWN: usize = 40;
-/// How often a watched key is checked in its TTL.
-const PROBES: u32 = 40;
-/// A key that was not checked for this share of its TTL may have expired early, unnoticed.
-const UNSEEN_SHARE: u32 = 4;
+/// The TTL for keys that must not expire during a check. No check runs for this long.
+pub(super) const LONG_TTL: Duration = Duration::from_secs(600);
+/// The maximum number of log entries that a violation shows.
+const MAX_REPORTED_STEPS: usize = 12;
+/// The maximum number of characters of a key name that the log shows.
+const MAX_NAME_CHARS: usize = 40;
+/// The number of times per TTL that `Case::must_expire_in` probes a key.
+const PROBES_PER_TTL: u32 = 40;
+/// The tolerance for gaps between probes. If a key was last seen more than `ttl / MAX_PROBE_GAP_DIVISOR`
+/// before its earliest allowed expiry, the key may have expired early without the check noticing.
+const MAX_PROBE_GAP_DIVISOR: u32 = 4;

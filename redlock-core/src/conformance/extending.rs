@@ -1,7 +1,12 @@
-//! Clauses 3 and 4: idempotent in the token, extend never shortens.
+//! Checks how a repeated `acquire` and an `extend` affect a key's expiry (clauses 3 and 4 of the contract).
+//!
+//! Repeating an `acquire` must leave the expiry time unchanged, and `extend` must never make a key expire
+//! sooner. Many of these checks need a request to arrive before a short TTL ends. If the machine is too slow
+//! for that, they return `TOO_SLOW`, and the suite repeats them with a longer TTL. The table in
+//! `conformance.rs` documents each check.
 
 use super::{
-    case::{Case, LONG},
+    case::{Case, LONG_TTL},
     suite::TOO_SLOW,
     verdict::{Outcome, Verdict},
 };
@@ -18,11 +23,12 @@ pub(super) async fn a_repeated_acquire_is_granted_and_extends_nothing(case: Case
     let late = a.acquire(&names[..], ttl).await;
     again.must(AcquireReply::Granted)?;
     late.must(AcquireReply::Granted)?;
-    if late.answered >= acquired.life(ttl).earliest() {
-        // It may have written a new key.
+    if late.ended_at >= acquired.expiry_window(ttl).earliest() {
+        // The keys may have expired before the last `acquire` arrived. That request would then have created
+        // new keys with a new TTL, so their expiry time would prove nothing.
         return Ok(TOO_SLOW);
     }
-    let verdict = case.watch(&names[0], acquired.life(ttl)).await?;
+    let verdict = case.must_expire_in(&names[0], acquired.expiry_window(ttl)).await?;
     case.sleep(ttl / 10).await;
     case.must_be_free(&names[1]).await?;
     Ok(verdict)
@@ -32,10 +38,10 @@ pub(super) async fn a_repeated_acquire_shortens_nothing(case: Case<'_>) -> Outco
     let ttl = case.ttl;
     let a = case.holder();
     let key = case.name("key");
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     a.acquire(&key, ttl / 10).await.must(AcquireReply::Granted)?;
     case.sleep(ttl / 2).await;
-    case.holder().acquire(&key, LONG).await.must(AcquireReply::Refused)?;
+    case.holder().acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
     a.must_hold(&key).await?;
     Ok(Verdict::Passed)
 }
@@ -46,12 +52,12 @@ pub(super) async fn an_acquire_of_some_that_are_held_is_granted(case: Case<'_>) 
     let names = ["one", "two", "three"].map(|label| case.name(label));
     let acquired = a.acquire(&names[1], ttl).await;
     acquired.must(AcquireReply::Granted)?;
-    let all = a.acquire(&names[..], LONG).await;
+    let all = a.acquire(&names[..], LONG_TTL).await;
     all.must(AcquireReply::Granted)?;
-    if all.answered >= acquired.life(ttl).earliest() {
+    if all.ended_at >= acquired.expiry_window(ttl).earliest() {
         return Ok(TOO_SLOW);
     }
-    let verdict = case.watch(&names[1], acquired.life(ttl)).await?;
+    let verdict = case.must_expire_in(&names[1], acquired.expiry_window(ttl)).await?;
     a.must_hold(&names[0]).await?;
     a.must_hold(&names[2]).await?;
     Ok(verdict)
@@ -63,11 +69,11 @@ pub(super) async fn an_extension_lengthens_the_ttl(case: Case<'_>) -> Outcome {
     let key = case.name("key");
     a.acquire(&key, ttl).await.must(AcquireReply::Granted)?;
     let extended = a.extend(&key, 2 * ttl).await;
-    if extended.must(AcquireReply::Granted).is_err() && extended.answered - extended.asked > ttl / 2 {
+    if extended.must(AcquireReply::Granted).is_err() && extended.ended_at - extended.started_at > ttl / 2 {
         return Ok(TOO_SLOW);
     }
     extended.must(AcquireReply::Granted)?;
-    case.watch(&key, extended.life(2 * ttl)).await
+    case.must_expire_in(&key, extended.expiry_window(2 * ttl)).await
 }
 
 pub(super) async fn an_extension_of_several_lengthens_all(case: Case<'_>) -> Outcome {
@@ -76,8 +82,8 @@ pub(super) async fn an_extension_of_several_lengthens_all(case: Case<'_>) -> Out
     let names = ["one", "two", "three"].map(|label| case.name(label));
     let acquired = a.acquire(&names[..], ttl).await;
     acquired.must(AcquireReply::Granted)?;
-    let extended = a.extend(&names[..], LONG).await;
-    if extended.answered >= acquired.life(ttl).earliest() {
+    let extended = a.extend(&names[..], LONG_TTL).await;
+    if extended.ended_at >= acquired.expiry_window(ttl).earliest() {
         return Ok(TOO_SLOW);
     }
     extended.must(AcquireReply::Granted)?;
@@ -92,24 +98,25 @@ pub(super) async fn an_extension_never_shortens(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
     let a = case.holder();
     let (key, other) = (case.name("key"), case.name("other"));
-    // A backend may have another command for one key.
-    let alone = case.name("alone");
-    a.acquire(&alone, LONG).await.must(AcquireReply::Granted)?;
-    a.extend(&alone, ttl).await.must(AcquireReply::Granted)?;
+    // Test a single key separately, because a backend may use a different command for one key than for
+    // several.
+    let single_key = case.name("alone");
+    a.acquire(&single_key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    a.extend(&single_key, ttl).await.must(AcquireReply::Granted)?;
     let acquired = a.acquire(&key, 2 * ttl).await;
     acquired.must(AcquireReply::Granted)?;
-    // One of the two keys would live shorter, the other longer.
-    a.acquire(&other, LONG).await.must(AcquireReply::Granted)?;
+    // Now extend two keys in one request. Both have more than `ttl` left, so neither expiry time may change.
+    a.acquire(&other, LONG_TTL).await.must(AcquireReply::Granted)?;
     let extended = a.extend([&key, &other].map(Clone::clone), ttl).await;
-    if extended.answered >= acquired.life(2 * ttl).earliest() {
+    if extended.ended_at >= acquired.expiry_window(2 * ttl).earliest() {
         return Ok(TOO_SLOW);
     }
     extended.must(AcquireReply::Granted)?;
-    if extended.asked + ttl > acquired.asked + 2 * ttl {
+    if extended.started_at + ttl > acquired.started_at + 2 * ttl {
         return Ok(TOO_SLOW);
     }
-    let verdict = case.watch(&key, acquired.life(2 * ttl)).await?;
+    let verdict = case.must_expire_in(&key, acquired.expiry_window(2 * ttl)).await?;
     a.must_hold(&other).await?;
-    a.must_hold(&alone).await?;
+    a.must_hold(&single_key).await?;
     Ok(verdict)
 }

@@ -1,7 +1,10 @@
-//! Clause 1, for names and tokens of every kind.
+//! Checks that the backend compares key names and lock tokens byte for byte (clause 1 of the contract).
+//!
+//! The checks use names and lock tokens that a backend would confuse if it trimmed, truncated or normalized
+//! them, or treated them as patterns or numbers. The table in `conformance.rs` documents each check.
 
 use super::{
-    case::{Case, LONG},
+    case::{Case, LONG_TTL},
     verdict::{Outcome, Verdict},
 };
 use crate::backend::{AcquireReply, ReleaseReply};
@@ -9,14 +12,18 @@ use crate::backend::{AcquireReply, ReleaseReply};
 pub(super) async fn names_are_taken_byte_for_byte(case: Case<'_>) -> Outcome {
     let base = case.name("name");
     let mut names = vec![base.clone(), base.to_uppercase()];
-    for odd in ODD {
-        names.extend([format!("{base}{odd}"), format!("{odd}{base}"), format!("{base}{odd}{odd}")]);
+    for unusual in UNUSUAL_STRINGS {
+        names.extend([
+            format!("{base}{unusual}"),
+            format!("{unusual}{base}"),
+            format!("{base}{unusual}{unusual}"),
+        ]);
     }
     let long = "x".repeat(1024);
     names.extend([format!("{base}{long}"), format!("{base}{long}y"), format!("{base}{long}{long}")]);
     let holders: Vec<_> = names.iter().map(|_| case.holder()).collect();
     for (name, holder) in names.iter().zip(&holders) {
-        holder.acquire(name, LONG).await.must(AcquireReply::Granted)?;
+        holder.acquire(name, LONG_TTL).await.must(AcquireReply::Granted)?;
     }
     for (name, holder) in names.iter().zip(&holders) {
         holder.must_hold(name).await?;
@@ -24,30 +31,31 @@ pub(super) async fn names_are_taken_byte_for_byte(case: Case<'_>) -> Outcome {
     for (name, holder) in names.iter().zip(&holders) {
         holder.release(name).await.must(ReleaseReply::Removed)?;
     }
-    // All of them at once, as one lock.
-    let together: Vec<_> = ODD.iter().map(|odd| format!("{base}{odd}")).collect();
+    // The unusual names must also work as the keys of a single lock.
+    let lock_names: Vec<_> = UNUSUAL_STRINGS.iter().map(|unusual| format!("{base}{unusual}")).collect();
     let [a, b] = case.holders();
-    a.acquire(&together[..], LONG).await.must(AcquireReply::Granted)?;
-    for name in &together {
-        b.acquire(name, LONG).await.must(AcquireReply::Refused)?;
+    a.acquire(&lock_names[..], LONG_TTL).await.must(AcquireReply::Granted)?;
+    for name in &lock_names {
+        b.acquire(name, LONG_TTL).await.must(AcquireReply::Refused)?;
     }
-    a.release(&together[..]).await.must(ReleaseReply::Removed)?;
+    a.release(&lock_names[..]).await.must(ReleaseReply::Removed)?;
     Ok(Verdict::Passed)
 }
 
 pub(super) async fn names_are_no_patterns_and_no_prefixes(case: Case<'_>) -> Outcome {
     let a = case.holder();
     let plain = ["ab", "abc", "a", "xbc"].map(|label| case.name(label));
-    a.acquire(&plain[..], LONG).await.must(AcquireReply::Granted)?;
+    a.acquire(&plain[..], LONG_TTL).await.must(AcquireReply::Granted)?;
     for pattern in ["a*", "*", "?bc", "[ax]bc", "ab", "%", "_b", "a.*", "^", ""] {
         let name = case.name(pattern);
         if plain.contains(&name) {
             continue;
         }
         a.release(&name).await.must(ReleaseReply::NotHeld)?;
-        a.extend(&name, LONG).await.must(AcquireReply::Refused)?;
+        a.extend(&name, LONG_TTL).await.must(AcquireReply::Refused)?;
         a.must_hold(&plain[..]).await?;
-        // Nor does it block another name.
+        // The keys that `a` holds must not prevent another client from acquiring the name that looks like a
+        // pattern.
         case.must_be_free(&name).await?;
     }
     a.release(&plain[2]).await.must(ReleaseReply::Removed)?;
@@ -74,11 +82,11 @@ pub(super) async fn tokens_are_compared_byte_for_byte(case: Case<'_>) -> Outcome
     ];
     let holders = tokens.each_ref().map(|token| case.holder_with('T', token));
     for (position, holder) in holders.iter().enumerate() {
-        holder.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+        holder.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
         for (other, foreign) in holders.iter().enumerate() {
             if other != position {
-                foreign.acquire(&key, LONG).await.must(AcquireReply::Refused)?;
-                foreign.extend(&key, LONG).await.must(AcquireReply::Refused)?;
+                foreign.acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+                foreign.extend(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
                 foreign.release(&key).await.must(ReleaseReply::NotHeld)?;
             }
         }
@@ -88,8 +96,10 @@ pub(super) async fn tokens_are_compared_byte_for_byte(case: Case<'_>) -> Outcome
     Ok(Verdict::Passed)
 }
 
-/// Text that may confuse a client, a protocol or a file system. The two é are different strings.
-const ODD: [&str; 29] = [
+/// Strings that a client library, a protocol or a file system might mishandle in a key name.
+///
+/// The letter é appears in both its composed and its decomposed form, which must result in different keys.
+const UNUSUAL_STRINGS: [&str; 29] = [
     " ", "\t", "\n", "\r\n", "\0", "\0z", "\u{1b}", "\"", "'", "\\", "\\n", "/", "/../", "..", ":", "*", "?",
     "[a]", "{}", "{a}", "}{", "$1", "%00", "%s", "é", "e\u{301}", "ß", "日本", "🔒",
 ];

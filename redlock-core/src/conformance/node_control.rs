@@ -1,4 +1,8 @@
-//! The node behind a backend, in which the suite injects faults.
+//! Lets the conformance suite control the server behind the backend under test.
+//!
+//! Some checks need to pause, shut down or restart the server, or to count its commands. `LockBackend` has no
+//! methods for that, so the user supplies them by implementing `NodeControl`. This module also implements the
+//! trait for `MemoryBackend`.
 
 use std::fmt;
 

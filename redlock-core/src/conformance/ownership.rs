@@ -1,11 +1,15 @@
-//! Clause 1: a key is held by a token.
+//! Checks that a key belongs to one lock token until it is released or expires (clause 1 of the contract).
+//!
+//! In most of these checks, client `a` acquires a key, and client `b` tries to acquire, extend or release
+//! that key. The module also checks `inspect`, and that two instances of the backend see the same keys and
+//! the same server ID (clause 9). The table in `conformance.rs` documents each check.
 
 use std::{sync::Arc, time::Duration};
 
 use super::{
-    Asked,
-    case::{Case, Holder, LONG, Seen},
-    together,
+    BoxFuture,
+    case::{Case, Exchange, Holder, LONG_TTL},
+    run_concurrently,
     verdict::{Clause, Outcome, Verdict, Violation},
 };
 use crate::{
@@ -17,9 +21,9 @@ use crate::{
 pub(super) async fn a_free_key_is_granted_and_released(case: Case<'_>) -> Outcome {
     let [a, b] = case.holders();
     let key = case.name("key");
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     a.release(&key).await.must(ReleaseReply::Removed)?;
-    b.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+    b.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     b.release(&key).await.must(ReleaseReply::Removed)?;
     Ok(Verdict::Passed)
 }
@@ -27,9 +31,9 @@ pub(super) async fn a_free_key_is_granted_and_released(case: Case<'_>) -> Outcom
 pub(super) async fn a_held_key_is_refused_to_others(case: Case<'_>) -> Outcome {
     let [a, b] = case.holders();
     let key = case.name("key");
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    b.acquire(&key, LONG).await.must(AcquireReply::Refused)?;
-    b.acquire(&key, LONG).await.must(AcquireReply::Refused)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    b.acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+    b.acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
     a.must_hold(&key).await?;
     Ok(Verdict::Passed)
 }
@@ -37,13 +41,13 @@ pub(super) async fn a_held_key_is_refused_to_others(case: Case<'_>) -> Outcome {
 pub(super) async fn only_the_holder_extends(case: Case<'_>) -> Outcome {
     let [a, b] = case.holders();
     let key = case.name("key");
-    a.extend(&key, LONG).await.must(AcquireReply::Refused)?;
+    a.extend(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
     case.must_be_free(&key).await?;
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    b.extend(&key, LONG).await.must(AcquireReply::Refused)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    b.extend(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
     a.must_hold(&key).await?;
     a.release(&key).await.must(ReleaseReply::Removed)?;
-    a.extend(&key, LONG).await.must(AcquireReply::Refused)?;
+    a.extend(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
     case.must_be_free(&key).await?;
     Ok(Verdict::Passed)
 }
@@ -52,7 +56,7 @@ pub(super) async fn only_the_holder_releases(case: Case<'_>) -> Outcome {
     let [a, b] = case.holders();
     let key = case.name("key");
     a.release(&key).await.must(ReleaseReply::NotHeld)?;
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     b.release(&key).await.must(ReleaseReply::NotHeld)?;
     a.must_hold(&key).await?;
     a.release(&key).await.must(ReleaseReply::Removed)?;
@@ -64,19 +68,20 @@ pub(super) async fn others_leave_the_ttl_alone(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
     let [a, b] = case.holders();
     let key = case.name("key");
-    let life = a.acquire(&key, ttl).await;
-    life.must(AcquireReply::Granted)?;
-    for other in [LONG, ttl / 10] {
-        // It ends by itself when the machine is so slow that the key is gone.
-        if b.acquire(&key, other).await.must(AcquireReply::Refused).is_err()
-            && case.now() < life.life(ttl).earliest()
+    let acquired = a.acquire(&key, ttl).await;
+    acquired.must(AcquireReply::Granted)?;
+    for other_ttl in [LONG_TTL, ttl / 10] {
+        // On a slow machine the key may already have expired, in which case `b` is allowed to acquire it.
+        // Report a violation only if the key should still exist.
+        if b.acquire(&key, other_ttl).await.must(AcquireReply::Refused).is_err()
+            && case.now() < acquired.expiry_window(ttl).earliest()
         {
             return Err(case.violation("Refused", "Granted"));
         }
-        b.extend(&key, other).await.ended()?.ok();
-        b.release(&key).await.ended()?.ok();
+        b.extend(&key, other_ttl).await.ended_in_time()?.ok();
+        b.release(&key).await.ended_in_time()?.ok();
     }
-    case.watch(&key, life.life(ttl)).await
+    case.must_expire_in(&key, acquired.expiry_window(ttl)).await
 }
 
 pub(super) async fn a_key_lives_for_its_ttl(case: Case<'_>) -> Outcome {
@@ -85,7 +90,7 @@ pub(super) async fn a_key_lives_for_its_ttl(case: Case<'_>) -> Outcome {
     let key = case.name("key");
     let acquired = a.acquire(&key, ttl).await;
     acquired.must(AcquireReply::Granted)?;
-    case.watch(&key, acquired.life(ttl)).await
+    case.must_expire_in(&key, acquired.expiry_window(ttl)).await
 }
 
 pub(super) async fn a_lapsed_key_is_not_the_old_holders(case: Case<'_>) -> Outcome {
@@ -93,10 +98,10 @@ pub(super) async fn a_lapsed_key_is_not_the_old_holders(case: Case<'_>) -> Outco
     let key = case.name("key");
     a.acquire(&key, case.ttl / 10).await.must(AcquireReply::Granted)?;
     case.sleep(case.ttl).await;
-    a.extend(&key, LONG).await.must(AcquireReply::Refused)?;
-    b.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    a.acquire(&key, LONG).await.must(AcquireReply::Refused)?;
-    a.extend(&key, LONG).await.must(AcquireReply::Refused)?;
+    a.extend(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+    b.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+    a.extend(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
     a.release(&key).await.must(ReleaseReply::NotHeld)?;
     b.must_hold(&key).await?;
     Ok(Verdict::Passed)
@@ -113,9 +118,9 @@ pub(super) async fn the_shortest_and_the_longest_ttl_are_kept(case: Case<'_>) ->
     b.acquire(&long, MAX_TTL).await.must(AcquireReply::Refused)?;
     a.extend(&long, MAX_TTL).await.must(AcquireReply::Granted)?;
     b.acquire(&long, MAX_TTL).await.must(AcquireReply::Refused)?;
-    if let Ok(states) = a.inspect(&long).await.ended()?
+    if let Ok(states) = a.inspect(&long).await.ended_in_time()?
         && let [KeyState::Held { remaining, .. }] = &states[..]
-        && remaining.is_none_or(|left| left < MAX_TTL - LONG || left > MAX_TTL)
+        && remaining.is_none_or(|left| left < MAX_TTL - LONG_TTL || left > MAX_TTL)
     {
         return Err(case.violation(format!("a remaining TTL of about {MAX_TTL:?}"), format!("{remaining:?}")));
     }
@@ -126,7 +131,7 @@ pub(super) async fn the_shortest_and_the_longest_ttl_are_kept(case: Case<'_>) ->
 pub(super) async fn one_of_many_contenders_wins(case: Case<'_>) -> Outcome {
     let key = case.name("key");
     let contenders: [_; 50] = case.holders();
-    first_wins(&case, &contenders, |_| key.as_str().into()).await?;
+    only_first_must_acquire(&case, &contenders, |_| key.as_str().into()).await?;
     Ok(Verdict::Passed)
 }
 
@@ -136,12 +141,12 @@ pub(super) async fn another_instance_sees_the_keys(case: Case<'_>) -> Outcome {
     };
     let [a, b] = case.holders();
     let key = case.name("key");
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    b.through(second).acquire(&key, LONG).await.must(AcquireReply::Refused)?;
-    a.through(second).extend(&key, LONG).await.must(AcquireReply::Granted)?;
-    a.through(second).release(&key).await.must(ReleaseReply::Removed)?;
-    b.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    a.through(second).acquire(&key, LONG).await.must(AcquireReply::Refused)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    b.with_backend(second).acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+    a.with_backend(second).extend(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    a.with_backend(second).release(&key).await.must(ReleaseReply::Removed)?;
+    b.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    a.with_backend(second).acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
     b.release(&key).await.must(ReleaseReply::Removed)?;
     Ok(Verdict::Passed)
 }
@@ -152,14 +157,14 @@ pub(super) async fn another_instance_knows_the_server_by_the_same_identity(case:
     };
     let holder = case.holder();
     let key = case.name("key");
-    holder.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    let id = identity(case.suite.backend);
-    holder.through(second).acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    let other = identity(second);
-    if id != other {
+    holder.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    let id = server_id(case.suite.backend);
+    holder.with_backend(second).acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    let second_id = server_id(second);
+    if id != second_id {
         return Err(case.violation(
             format!("the second instance also reports the server ID {id:?}"),
-            format!("{other:?}"),
+            format!("{second_id:?}"),
         ));
     }
     Ok(Verdict::Passed)
@@ -168,10 +173,10 @@ pub(super) async fn another_instance_knows_the_server_by_the_same_identity(case:
 pub(super) async fn an_inspection_reports_the_keys(case: Case<'_>) -> Outcome {
     let [a, b] = case.holders();
     let names = ["held", "free", "other"].map(|label| case.name(label));
-    a.acquire(&names[0], LONG).await.must(AcquireReply::Granted)?;
-    b.acquire(&names[2], 2 * LONG).await.must(AcquireReply::Granted)?;
-    let seen = a.inspect(&names[..]).await;
-    let states = match seen.ended()? {
+    a.acquire(&names[0], LONG_TTL).await.must(AcquireReply::Granted)?;
+    b.acquire(&names[2], 2 * LONG_TTL).await.must(AcquireReply::Granted)?;
+    let exchange = a.inspect(&names[..]).await;
+    let states = match exchange.ended_in_time()? {
         Ok(states) => states,
         Err(error) if error.kind() == BackendErrorKind::Rejected => {
             return Ok(Verdict::Skipped("the backend cannot inspect keys"));
@@ -180,28 +185,29 @@ pub(super) async fn an_inspection_reports_the_keys(case: Case<'_>) -> Outcome {
             return Err(case.violation_of(
                 Clause::ClassifiedErrors,
                 "the state of each key, or a Rejected error if `inspect` is not supported",
-                seen.outcome(),
+                exchange.describe(),
             ));
         }
     };
-    let shows = |state: Option<&KeyState>, token: &str, ttl: Duration| match state {
+    // `inspect` may return only a prefix of the lock token, and part of the TTL has already passed.
+    let is_held_by = |state: Option<&KeyState>, token: &str, ttl: Duration| match state {
         Some(KeyState::Held { holder, remaining: Some(left), .. }) => {
-            token.starts_with(holder) && !holder.is_empty() && (ttl - LONG / 2..=ttl).contains(left)
+            token.starts_with(holder) && !holder.is_empty() && (ttl - LONG_TTL / 2..=ttl).contains(left)
         }
         _ => false,
     };
-    let right = states.len() == names.len()
-        && shows(states.first(), a.token.as_str(), LONG)
+    let correct = states.len() == names.len()
+        && is_held_by(states.first(), a.token.as_str(), LONG_TTL)
         && states[1] == KeyState::Free
-        && shows(states.last(), b.token.as_str(), 2 * LONG);
-    if !right {
+        && is_held_by(states.last(), b.token.as_str(), 2 * LONG_TTL);
+    if !correct {
         let expected = format!(
-            "a key held by {}… for up to {LONG:?}, a free key, and a key held by {}… for up to {:?}",
+            "a key held by {}… for up to {LONG_TTL:?}, a free key, and a key held by {}… for up to {:?}",
             &a.token.as_str()[..8],
             &b.token.as_str()[..8],
-            2 * LONG
+            2 * LONG_TTL
         );
-        return Err(case.violation(expected, seen.outcome()));
+        return Err(case.violation(expected, exchange.describe()));
     }
     a.must_hold(&names[0]).await?;
     case.must_be_free(&names[1]).await?;
@@ -209,28 +215,32 @@ pub(super) async fn an_inspection_reports_the_keys(case: Case<'_>) -> Outcome {
     Ok(Verdict::Passed)
 }
 
-fn identity(backend: &dyn LockBackend) -> Option<Arc<str>> {
+/// Returns the ID that the backend reports for its server, if it reports one.
+fn server_id(backend: &dyn LockBackend) -> Option<Arc<str>> {
     backend.server()?.id.clone()
 }
 
-/// Checks that only the first gets the keys that all request at the same time, each by its position.
-pub(super) async fn first_wins<'k>(
+/// Has all contenders send `acquire` concurrently, and checks that only the first contender succeeds.
+///
+/// `names` maps a contender's index to the keys that the contender requests.
+pub(super) async fn only_first_must_acquire<'k>(
     case: &Case<'k>,
     contenders: &[Holder<'k>],
     names: impl Fn(usize) -> Resources + Send + Sync,
 ) -> Result<(), Violation> {
     let names = &names;
-    let ask = |(position, one): (usize, &Holder<'k>)| -> Asked<'_, Seen<'k, AcquireReply>> {
-        let one = one.clone();
-        Box::pin(async move { one.acquire(names(position), LONG).await })
-    };
-    let answers = together(contenders.iter().enumerate().map(ask).collect()).await;
+    let start_acquire =
+        |(position, contender): (usize, &Holder<'k>)| -> BoxFuture<'_, Exchange<'k, AcquireReply>> {
+            let contender = contender.clone();
+            Box::pin(async move { contender.acquire(names(position), LONG_TTL).await })
+        };
+    let exchanges = run_concurrently(contenders.iter().enumerate().map(start_acquire).collect()).await;
     let mut winners = Vec::new();
-    for (position, seen) in answers.iter().enumerate() {
-        if seen.ended()?.is_ok_and(|reply| *reply == AcquireReply::Granted) {
+    for (position, exchange) in exchanges.iter().enumerate() {
+        if exchange.ended_in_time()?.is_ok_and(|reply| *reply == AcquireReply::Granted) {
             winners.push(position);
         } else {
-            seen.must(AcquireReply::Refused)?;
+            exchange.must(AcquireReply::Refused)?;
         }
     }
     if winners != [0] {

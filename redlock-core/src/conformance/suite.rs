@@ -1,4 +1,7 @@
-//! The settings of a run.
+//! Configures and runs the conformance checks.
+//!
+//! A `Suite` holds the backend under test and the timing settings. It runs each check in a fresh `Case`,
+//! repeats the checks for which the machine was too slow, and collects the results into a report.
 
 use std::{
     fmt,
@@ -10,7 +13,7 @@ use std::{
 use futures_util::stream::{self, StreamExt as _};
 
 use super::{
-    ALONE, Asked, TOGETHER,
+    BoxFuture, CONCURRENT_CHECKS, SEQUENTIAL_CHECKS,
     case::Case,
     node_control::NodeControl,
     sharing, shortening, uptime,
@@ -53,7 +56,8 @@ pub struct Suite<'a> {
     pub(super) timeout: Duration,
     pub(super) ttl: Duration,
     pub(super) run: u64,
-    cases: AtomicU64,
+    /// The number to give to the next `Case`, which keeps its keys and lock tokens apart from other cases.
+    next_case_number: AtomicU64,
 }
 
 impl<'a> Suite<'a> {
@@ -68,9 +72,9 @@ impl<'a> Suite<'a> {
             slack: DEFAULT_SLACK,
             timeout: DEFAULT_TIMEOUT,
             ttl: DEFAULT_TTL,
-            // Different in each run; it need not be a secret.
+            // The run ID only has to differ between runs, so it does not need a secure random generator.
             run: RandomState::new().hash_one(()),
-            cases: AtomicU64::new(0),
+            next_case_number: AtomicU64::new(0),
         }
     }
 
@@ -148,25 +152,27 @@ impl<'a> Suite<'a> {
     /// If you drop the future, the suite does not clean up. Its keys remain until they expire, and the server
     /// may remain paused or shut down.
     pub async fn check(&self) -> Result<Passed, Violations> {
-        let mut outcomes = vec![TOGETHER[0].1(self).await];
-        // A backend knows its server after the first grant, and may forget it when a later check restarts the node.
+        let mut outcomes = vec![CONCURRENT_CHECKS[0].1(self).await];
+        // Look for the server's ID now. A backend knows the ID once the first check has acquired a key, but
+        // may forget the ID when a later check restarts the server.
         let has_identity = self.backend.server().is_some_and(|server| server.id.is_some());
         if outcomes[0].is_ok() {
-            let others: Vec<_> = TOGETHER[1..].iter().map(|(_, check)| check(self)).collect();
-            outcomes.extend(stream::iter(others).buffered(AT_ONCE).collect::<Vec<_>>().await);
-            for (_, check) in ALONE {
+            let others: Vec<_> = CONCURRENT_CHECKS[1..].iter().map(|(_, check)| check(self)).collect();
+            outcomes.extend(stream::iter(others).buffered(MAX_CONCURRENT_CHECKS).collect::<Vec<_>>().await);
+            for (_, check) in SEQUENTIAL_CHECKS {
                 outcomes.push(check(self).await);
             }
         }
-        let has_uptime = !outcomes.iter().any(|outcome| matches!(outcome, Ok(uptime::UNKNOWN)));
+        let has_uptime = !outcomes.iter().any(|outcome| matches!(outcome, Ok(uptime::UNSUPPORTED)));
         let missing_protections = missing_protections(self.backend, has_identity, has_uptime);
         let mut passed = Passed { missing_protections, ..Passed::default() };
         let mut violations = Vec::new();
-        for ((name, _), outcome) in TOGETHER.iter().chain(ALONE).zip(outcomes) {
+        for ((name, _), outcome) in CONCURRENT_CHECKS.iter().chain(SEQUENTIAL_CHECKS).zip(outcomes) {
             match outcome {
                 Ok(Verdict::Passed) => passed.passed.push(name),
-                // A test that expects nothing to be skipped may be older than this ability.
-                Ok(sharing::CANNOT | shortening::CANNOT) => {}
+                // Do not list these checks as skipped. A user's test that asserts that nothing was skipped
+                // may have been written before the suite covered shared locks and `shorten`.
+                Ok(sharing::UNSUPPORTED | shortening::UNSUPPORTED) => {}
                 Ok(Verdict::Skipped(reason)) => passed.skipped.push((name, reason)),
                 Err(violation) => violations.push(violation),
             }
@@ -174,21 +180,24 @@ impl<'a> Suite<'a> {
         if violations.is_empty() {
             return Ok(passed);
         }
-        Err(Violations { backend: type_of(self.backend), violations })
+        Err(Violations { backend: type_name_of(self.backend), violations })
     }
 
-    /// Runs one check, and removes the keys that it leaves. It repeats with longer times if the machine was
-    /// too slow for a check that watches the clock.
-    pub(super) async fn try_out<'k>(
+    /// Runs one check, and then removes the keys that the check left on the server.
+    ///
+    /// If the machine was too slow for a timing check to reach a result, this method doubles the TTL and runs
+    /// the check again, up to `MAX_TTL_DOUBLINGS` times.
+    pub(super) async fn run_check<'k>(
         &'k self,
         clause: Clause,
         check: &'static str,
-        trial: impl Fn(Case<'k>) -> Asked<'k, Outcome> + Send,
+        body: impl Fn(Case<'k>) -> BoxFuture<'k, Outcome> + Send,
     ) -> Outcome {
-        for doubled in 0..=DOUBLED {
-            let ttl = self.ttl * 2_u32.pow(doubled);
-            let case = Case::new(self, clause, check, self.cases.fetch_add(1, Ordering::Relaxed), ttl);
-            let outcome = trial(case.clone()).await;
+        for doublings in 0..=MAX_TTL_DOUBLINGS {
+            let ttl = self.ttl * 2_u32.pow(doublings);
+            let case =
+                Case::new(self, clause, check, self.next_case_number.fetch_add(1, Ordering::Relaxed), ttl);
+            let outcome = body(case.clone()).await;
             case.clean_up().await;
             if !matches!(outcome, Ok(TOO_SLOW)) {
                 return outcome;
@@ -212,7 +221,7 @@ impl fmt::Debug for Suite<'_> {
     }
 }
 
-/// Describes each protection that the backend cannot provide.
+/// Returns a description of each protection that the backend cannot provide, for the suite's report.
 fn missing_protections(backend: &dyn LockBackend, has_identity: bool, has_uptime: bool) -> Vec<&'static str> {
     let mut missing = Vec::new();
     if !has_identity {
@@ -241,8 +250,10 @@ fn missing_protections(backend: &dyn LockBackend, has_identity: bool, has_uptime
     missing
 }
 
-/// The type of a backend: the beginning of its `Debug`, whose fields may be long.
-fn type_of(backend: &dyn LockBackend) -> String {
+/// Returns the name of the backend's type, which is the first word of its `Debug` output.
+///
+/// The rest of that output lists the backend's fields, and may be too long for a report.
+fn type_name_of(backend: &dyn LockBackend) -> String {
     let mut text = format!("{backend:?}");
     let end = text.find(|c: char| !c.is_alphanumeric() && c != '_').filter(|end| *end > 0);
     text.truncate(end.unwrap_or(text.len()));
@@ -263,8 +274,11 @@ pub const LATE_SHARE: u32 = 4;
 /// How long a backend may take to work again after its server has resumed or restarted.
 pub const RECOVERY: Duration = Duration::from_secs(10);
 
-/// Most checks only wait for a key to expire.
-const AT_ONCE: usize = 8;
-/// How often the TTL is doubled for a machine that is too slow.
-const DOUBLED: u32 = 4;
+/// The number of checks that run concurrently. Concurrency saves time because most checks just wait for a key
+/// to expire.
+const MAX_CONCURRENT_CHECKS: usize = 8;
+/// The maximum number of times that the suite repeats a check with twice the TTL on a slow machine.
+const MAX_TTL_DOUBLINGS: u32 = 4;
+/// The verdict of a timing check whose requests were delayed so much that their replies prove nothing. The
+/// suite responds by repeating the check with a longer TTL.
 pub(super) const TOO_SLOW: Verdict = Verdict::Skipped("the machine was too busy for a result");

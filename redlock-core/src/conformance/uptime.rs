@@ -1,9 +1,13 @@
-//! Clause 12: an uptime is never too long.
+//! Checks that a backend never overstates its server's uptime (clause 12 of the contract).
+//!
+//! The restart guard uses the uptime to keep a recently restarted server from voting, so an uptime that is
+//! too long could let that server grant a lock twice. The checks compare the reported uptime with the time
+//! that has passed on the suite's clock. The table in `conformance.rs` documents each check.
 
 use std::time::Duration;
 
 use super::{
-    case::{Case, LONG},
+    case::{Case, LONG_TTL},
     node_control::FaultOutcome,
     suite::RECOVERY,
     verdict::{Clause, Outcome, Verdict, Violation},
@@ -13,20 +17,20 @@ use crate::backend::{AcquireReply, BackendErrorKind};
 pub(super) async fn an_uptime_grows_no_faster_than_time(case: Case<'_>) -> Outcome {
     let a = case.holder();
     let key = case.name("key");
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     let start = case.now();
-    let Some(before) = uptime(&case)? else { return Ok(UNKNOWN) };
+    let Some(before) = uptime(&case)? else { return Ok(UNSUPPORTED) };
     case.sleep(case.ttl).await;
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     let Some(after) = uptime(&case)? else {
         return Err(
             case.violation(format!("an uptime of at least {before:?}"), "`uptime` returned a Rejected error")
         );
     };
-    let most = before.saturating_add(case.now() - start);
-    if after > most {
+    let max_uptime = before.saturating_add(case.now() - start);
+    if after > max_uptime {
         return Err(case.violation(
-            format!("an uptime of at most {most:?}, because it was {before:?} earlier"),
+            format!("an uptime of at most {max_uptime:?}, because it was {before:?} earlier"),
             format!("{after:?}"),
         ));
     }
@@ -36,33 +40,36 @@ pub(super) async fn an_uptime_grows_no_faster_than_time(case: Case<'_>) -> Outco
 pub(super) async fn a_restart_begins_a_new_uptime(case: Case<'_>) -> Outcome {
     let a = case.holder();
     let key = case.name("key");
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     if uptime(&case)?.is_none() {
-        return Ok(UNKNOWN);
+        return Ok(UNSUPPORTED);
     }
     case.sleep(case.ttl).await;
     let restarted = case.now();
-    let Some(node) = case.suite.node else { return Ok(NOT_RESTARTED) };
+    let Some(node) = case.suite.node else { return Ok(CANNOT_RESTART) };
     if node.restart_empty().await == FaultOutcome::NotPossible {
-        return Ok(NOT_RESTARTED);
+        return Ok(CANNOT_RESTART);
     }
-    case.note("the suite restarts the server without its keys");
-    case.recovered().await?;
-    // It may not be known with the very first reply.
+    case.log_event("the suite restarts the server without its keys");
+    case.wait_for_recovery().await?;
+    // The backend may not know the new uptime yet when its first reply arrives, so keep sending requests
+    // until the uptime is known.
     while case.suite.backend.uptime().is_err() && case.now() - restarted < RECOVERY {
-        a.acquire(&key, LONG).await.ended()?.ok();
+        a.acquire(&key, LONG_TTL).await.ended_in_time()?.ok();
     }
-    let (uptime, most) = (uptime(&case)?, case.now() - restarted);
-    if uptime.is_none_or(|uptime| uptime > most) {
+    let (uptime, max_uptime) = (uptime(&case)?, case.now() - restarted);
+    if uptime.is_none_or(|uptime| uptime > max_uptime) {
         return Err(case.violation(
-            format!("an uptime of at most {most:?}, the time since the restart"),
+            format!("an uptime of at most {max_uptime:?}, the time since the restart"),
             format!("{uptime:?}"),
         ));
     }
     Ok(Verdict::Passed)
 }
 
-/// `None` if the backend cannot tell.
+/// Returns the uptime that the backend reports, or `None` if the backend does not support `uptime`.
+///
+/// A backend without support must return a `Rejected` error, so any other error is a violation.
 fn uptime(case: &Case<'_>) -> Result<Option<Duration>, Violation> {
     match case.suite.backend.uptime() {
         Ok(uptime) => Ok(Some(uptime)),
@@ -74,6 +81,6 @@ fn uptime(case: &Case<'_>) -> Result<Option<Duration>, Violation> {
     }
 }
 
-pub(super) const UNKNOWN: Verdict =
+pub(super) const UNSUPPORTED: Verdict =
     Verdict::Skipped("the backend cannot tell how long its server has been running");
-const NOT_RESTARTED: Verdict = Verdict::Skipped("no node that can be restarted without its keys was given");
+const CANNOT_RESTART: Verdict = Verdict::Skipped("no node that can be restarted without its keys was given");

@@ -1,4 +1,8 @@
-//! The results of the checks.
+//! Defines the results of the conformance checks, and formats them as reports.
+//!
+//! A single check ends with a `Verdict` (passed or skipped), or with a `Violation` that names the `Clause` of
+//! the contract that the backend broke. A run of the whole suite combines these results into `Passed` or
+//! `Violations`.
 
 use std::{collections::BTreeMap, error::Error, fmt};
 
@@ -161,7 +165,8 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Passed only if both are.
+    /// Combines the verdicts of two parts of a check. Returns `Passed` if both parts passed, and otherwise
+    /// the verdict of the first part that was skipped.
     pub(super) fn and(self, other: Self) -> Self {
         if self == Self::Passed { other } else { self }
     }
@@ -246,6 +251,7 @@ impl Error for Violation {}
 /// ```
 #[derive(Clone)]
 pub struct Violations {
+    /// The name of the backend's type.
     pub(super) backend: String,
     pub(super) violations: Vec<Violation>,
 }
@@ -287,7 +293,9 @@ impl Error for Violations {}
 #[derive(Clone, Debug, Default)]
 pub struct Passed {
     pub(super) passed: Vec<&'static str>,
+    /// The name of each skipped check, and the reason why it was skipped.
     pub(super) skipped: Vec<(&'static str, &'static str)>,
+    /// A description of each protection that the backend cannot provide, such as fencing tokens.
     pub(super) missing_protections: Vec<&'static str>,
 }
 

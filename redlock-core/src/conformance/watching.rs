@@ -1,21 +1,26 @@
-//! Clause 10: a watch waits, and misses nothing.
+//! Checks that `watch` waits while keys are held, and completes once they are free (clause 10 of the
+//! contract).
+//!
+//! A waiting client uses `watch` to be notified when a lock is released. A watch is allowed to complete too
+//! early now and then, so the helpers at the end of this file start another watch when that happens. The
+//! table in `conformance.rs` documents each check.
 
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 
 use super::{
-    begin_and_drop,
-    case::{Case, Holder, LONG},
-    order::{ROUNDS, SETTLE},
+    case::{Case, Holder, LONG_TTL},
+    order::{ITERATIONS, SETTLE_TIME},
+    poll_once_and_drop,
     verdict::{Clause, Outcome, Verdict, Violation},
 };
 use crate::backend::{AcquireReply, BackendErrorKind, ReleaseReply};
 
 pub(super) async fn a_watch_of_free_keys_completes_at_once(case: Case<'_>) -> Outcome {
-    for round in 0..ROUNDS {
-        let keys = ["a", "b"].map(|label| case.name(&format!("{label} {round}")));
-        case.holder().watch(&keys[..=round % 2]).await.must(())?;
+    for iteration in 0..ITERATIONS {
+        let keys = ["a", "b"].map(|label| case.name(&format!("{label} {iteration}")));
+        case.holder().watch(&keys[..=iteration % 2]).await.must(())?;
     }
     Ok(Verdict::Passed)
 }
@@ -23,21 +28,23 @@ pub(super) async fn a_watch_of_free_keys_completes_at_once(case: Case<'_>) -> Ou
 pub(super) async fn a_watch_of_held_keys_waits(case: Case<'_>) -> Outcome {
     let [a, b] = case.holders();
     let key = case.name("key");
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    begin_and_drop(Box::pin(b.watch(&key))).await;
-    must_wait(&case, &b, std::slice::from_ref(&key)).await?;
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    poll_once_and_drop(Box::pin(b.watch(&key))).await;
+    watch_must_wait(&case, &b, std::slice::from_ref(&key)).await?;
     a.must_hold(&key).await?;
     Ok(Verdict::Passed)
 }
 
 pub(super) async fn a_release_beside_the_start_of_a_watch_is_not_missed(case: Case<'_>) -> Outcome {
-    for round in 0..ROUNDS {
+    for iteration in 0..ITERATIONS {
         let [a, b] = case.holders();
-        let key = case.name(&format!("key {round}"));
-        a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-        b.acquire(&key, LONG).await.must(AcquireReply::Refused)?;
-        let b = b.eager(round % 2 == 1);
-        let (released, watched) = match round % 3 {
+        let key = case.name(&format!("key {iteration}"));
+        a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+        b.acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+        let b = b.eager(iteration % 2 == 1);
+        // Try three orders: the release ends before the watch starts, both are in flight with the release
+        // first, and both are in flight with the watch first.
+        let (released, watched) = match iteration % 3 {
             0 => (a.release(&key).await, b.watch(&key).await),
             1 => join(a.release(&key), b.watch(&key)).await,
             _ => {
@@ -52,17 +59,18 @@ pub(super) async fn a_release_beside_the_start_of_a_watch_is_not_missed(case: Ca
 }
 
 pub(super) async fn a_watch_ends_at_a_release_by_anybody(case: Case<'_>) -> Outcome {
-    for round in 0..ROUNDS {
+    for iteration in 0..ITERATIONS {
         let [a, b] = case.holders();
-        let (a, b) = (a.through(case.suite.second.unwrap_or(case.suite.backend)), b.eager(round % 2 == 1));
-        let key = case.name(&format!("key {round}"));
-        a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-        let pause = Duration::from_millis(round as u64);
+        let (a, b) =
+            (a.with_backend(case.suite.second.unwrap_or(case.suite.backend)), b.eager(iteration % 2 == 1));
+        let key = case.name(&format!("key {iteration}"));
+        a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+        let pause = Duration::from_millis(iteration as u64);
         let released = async {
             case.sleep(pause).await;
             a.release(&key).await.must(ReleaseReply::Removed)
         };
-        let (free, released) = join(until_free(&case, &b, std::slice::from_ref(&key)), released).await;
+        let (free, released) = join(watch_until_free(&case, &b, std::slice::from_ref(&key)), released).await;
         released?;
         free?;
     }
@@ -71,19 +79,19 @@ pub(super) async fn a_watch_ends_at_a_release_by_anybody(case: Case<'_>) -> Outc
 
 pub(super) async fn all_watches_of_a_key_end_at_its_release(case: Case<'_>) -> Outcome {
     let (a, key) = (case.holder(), case.name("key"));
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    let watching: Vec<Holder<'_>> = (0..ROUNDS).map(|_| case.holder()).collect();
-    let all = join_all(watching.iter().enumerate().map(|(position, holder)| {
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    let watchers: Vec<Holder<'_>> = (0..ITERATIONS).map(|_| case.holder()).collect();
+    let all = join_all(watchers.iter().enumerate().map(|(position, holder)| {
         let key = &key;
         async move {
             if position % 2 == 0 {
-                begin_and_drop(Box::pin(holder.watch(key))).await;
+                poll_once_and_drop(Box::pin(holder.watch(key))).await;
             }
             holder.eager(position % 3 == 0).watch(key).await.must(())
         }
     }));
     let released = async {
-        case.sleep(SETTLE).await;
+        case.sleep(SETTLE_TIME).await;
         a.release(&key).await.must(ReleaseReply::Removed)
     };
     let (all, released) = join(all, released).await;
@@ -93,30 +101,30 @@ pub(super) async fn all_watches_of_a_key_end_at_its_release(case: Case<'_>) -> O
 }
 
 pub(super) async fn a_watch_ends_at_the_expiry(case: Case<'_>) -> Outcome {
-    for round in 0..3 {
+    for iteration in 0..3 {
         let [a, b] = case.holders();
-        let key = case.name(&format!("key {round}"));
+        let key = case.name(&format!("key {iteration}"));
         a.acquire(&key, case.ttl).await.must(AcquireReply::Granted)?;
-        until_free(&case, &b.eager(round == 1), &[key]).await?;
+        watch_until_free(&case, &b.eager(iteration == 1), &[key]).await?;
     }
     Ok(Verdict::Passed)
 }
 
 pub(super) async fn a_watch_of_several_waits_for_all(case: Case<'_>) -> Outcome {
-    for round in 0..4 {
+    for iteration in 0..4 {
         let [a, b, c] = case.holders();
-        let c = c.eager(round >= 2);
-        let keys = ["first", "free", "last"].map(|label| case.name(&format!("{label} {round}")));
-        // Which one stays until the end.
-        let (early, late) = if round % 2 == 0 { (0, 2) } else { (2, 0) };
-        a.acquire(&keys[early], LONG).await.must(AcquireReply::Granted)?;
-        b.acquire(&keys[late], LONG).await.must(AcquireReply::Granted)?;
+        let c = c.eager(iteration >= 2);
+        let keys = ["first", "free", "last"].map(|label| case.name(&format!("{label} {iteration}")));
+        // Alternate which key is released first, because the watch must wait for both keys in either order.
+        let (early, late) = if iteration % 2 == 0 { (0, 2) } else { (2, 0) };
+        a.acquire(&keys[early], LONG_TTL).await.must(AcquireReply::Granted)?;
+        b.acquire(&keys[late], LONG_TTL).await.must(AcquireReply::Granted)?;
         let released = async {
             a.release(&keys[early]).await.must(ReleaseReply::Removed)?;
-            must_wait(&case, &c, &keys).await?;
+            watch_must_wait(&case, &c, &keys).await?;
             b.release(&keys[late]).await.must(ReleaseReply::Removed)
         };
-        let (free, released) = join(until_free(&case, &c, &keys), released).await;
+        let (free, released) = join(watch_until_free(&case, &c, &keys), released).await;
         released?;
         free?;
     }
@@ -124,52 +132,57 @@ pub(super) async fn a_watch_of_several_waits_for_all(case: Case<'_>) -> Outcome 
 }
 
 pub(super) async fn a_watch_goes_on_after_an_extension(case: Case<'_>) -> Outcome {
-    for round in 0..5 {
+    for iteration in 0..5 {
         let [a, b] = case.holders();
-        let b = b.eager(round % 2 == 1);
-        let key = case.name(&format!("key {round}"));
-        a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
+        let b = b.eager(iteration % 2 == 1);
+        let key = case.name(&format!("key {iteration}"));
+        a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
         let released = async {
             for extension in 2..5 {
-                case.sleep(Duration::from_millis(round)).await;
-                a.extend(&key, extension * LONG).await.must(AcquireReply::Granted)?;
+                case.sleep(Duration::from_millis(iteration)).await;
+                a.extend(&key, extension * LONG_TTL).await.must(AcquireReply::Granted)?;
             }
-            case.sleep(Duration::from_millis(round)).await;
+            case.sleep(Duration::from_millis(iteration)).await;
             a.release(&key).await.must(ReleaseReply::Removed)
         };
-        let (free, released) = join(until_free(&case, &b, std::slice::from_ref(&key)), released).await;
+        let (free, released) = join(watch_until_free(&case, &b, std::slice::from_ref(&key)), released).await;
         released?;
         free?;
     }
     Ok(Verdict::Passed)
 }
 
-/// A backend without this ability rejects a watch.
-pub(super) async fn able(case: &Case<'_>) -> Outcome {
+/// Skips the check if the backend does not support `watch`.
+///
+/// This function finds out by sending a `watch`, which a backend without support rejects.
+pub(super) async fn skip_if_unsupported(case: &Case<'_>) -> Outcome {
     let [a, b] = case.holders();
     let key = case.name("held");
-    a.acquire(&key, LONG).await.must(AcquireReply::Granted)?;
-    // With the full timeout, as it may have to connect, and ended by the release.
+    a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    // The watch gets the full timeout, because the backend may have to open a connection for it. Release the
+    // key meanwhile, so that the watch completes without waiting for that timeout.
     let released = async {
         case.sleep(Duration::from_millis(1)).await;
         a.release(&key).await.must(ReleaseReply::Removed)
     };
-    let (able, released) = join(b.watch(&key), released).await;
+    let (watched, released) = join(b.watch(&key), released).await;
     released?;
-    match able.ended()? {
+    match watched.ended_in_time()? {
         Err(error) if error.kind() == BackendErrorKind::Rejected => {
             Ok(Verdict::Skipped("the backend cannot watch keys"))
         }
         Err(error) if error.kind() == BackendErrorKind::Transient => {
             let expected = "the watch completes, or returns a Rejected error if `watch` is not supported";
-            Err(case.violation_of(Clause::ClassifiedErrors, expected, able.outcome()))
+            Err(case.violation_of(Clause::ClassifiedErrors, expected, watched.describe()))
         }
         _ => Ok(Verdict::Passed),
     }
 }
 
-/// Watches keys until another client could take them. A watch that completes too early starts again.
-pub(super) async fn until_free(
+/// Watches the keys until `holder` can acquire them, and then releases them again.
+///
+/// If a watch completes while the keys are still unavailable, this function starts another watch.
+pub(super) async fn watch_until_free(
     case: &Case<'_>,
     holder: &Holder<'_>,
     keys: &[String],
@@ -177,8 +190,8 @@ pub(super) async fn until_free(
     let start = case.now();
     loop {
         holder.watch(keys).await.must(())?;
-        let probe = holder.acquire(keys, LONG).await;
-        if probe.answer.as_ref().is_some_and(|answer| answer == &Ok(AcquireReply::Granted)) {
+        let probe = holder.acquire(keys, LONG_TTL).await;
+        if probe.result.as_ref().is_some_and(|result| result == &Ok(AcquireReply::Granted)) {
             return holder.release(keys).await.must(ReleaseReply::Removed);
         }
         probe.must(AcquireReply::Refused)?;
@@ -187,19 +200,22 @@ pub(super) async fn until_free(
                 case.violation("the watch completes when the keys are free", "the keys were still held")
             );
         }
-        // For a backend that always completes too early.
+        // Sleep to avoid a busy loop if the backend's watches always complete too early.
         case.sleep(Duration::from_millis(1)).await;
     }
 }
 
-/// Checks that watches of held keys do not complete again and again.
-pub(super) async fn must_wait(
+/// Checks that a watch of held keys waits until it times out.
+///
+/// A watch may occasionally complete too early, so only `MAX_EARLY_COMPLETIONS` such completions in a row are
+/// a violation.
+pub(super) async fn watch_must_wait(
     case: &Case<'_>,
     holder: &Holder<'_>,
     keys: &[String],
 ) -> Result<(), Violation> {
-    for _ in 0..TOO_EARLY {
-        match holder.within(SETTLE).watch(keys).await.ended()? {
+    for _ in 0..MAX_EARLY_COMPLETIONS {
+        match holder.with_timeout(SETTLE_TIME).watch(keys).await.ended_in_time()? {
             Ok(()) => {}
             Err(error) if error.kind() == BackendErrorKind::Indeterminate => return Ok(()),
             Err(error) => {
@@ -210,9 +226,10 @@ pub(super) async fn must_wait(
     }
     Err(case.violation(
         "the watch waits while a key is held",
-        format!("the watch completed {TOO_EARLY} times in a row"),
+        format!("the watch completed {MAX_EARLY_COMPLETIONS} times in a row"),
     ))
 }
 
-/// How often in a row a watch may complete while nothing changes.
-const TOO_EARLY: usize = 5;
+/// The number of consecutive watches that complete too early, on keys that remain held, at which the suite
+/// reports a violation.
+const MAX_EARLY_COMPLETIONS: usize = 5;

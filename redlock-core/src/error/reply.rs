@@ -1,4 +1,7 @@
-//! One node's reply in a round, and its vote.
+//! Defines [`NodeReply`] and [`NodeOutcome`], which record how one node responded to one request.
+//!
+//! Users see these values in errors and in `Lock::replies`. The lock manager converts each outcome into a
+//! vote, and counts the votes to decide whether the request has a quorum.
 
 use std::{fmt, num::NonZeroU64, sync::Arc};
 
@@ -72,7 +75,8 @@ pub enum NodeOutcome {
 }
 
 impl NodeOutcome {
-    /// The vote of a node that has replied or failed; `None` for one that the round did not wait for.
+    /// Returns the vote that this outcome counts as, or `None` if the node has neither replied nor failed
+    /// yet.
     pub(crate) fn vote(&self) -> Option<Vote> {
         match self {
             Self::Granted | Self::Removed => Some(Vote::Yes),
@@ -107,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_node_is_printed_with_what_caused_it() {
+    fn failed_reply_prints_the_node_and_the_error_sources() {
         let error = BackendError::new(BackendErrorKind::Indeterminate, "connection failed")
             .with_source(std::io::Error::other("refused (os error 111)"));
         let reply = |name: Option<&str>| NodeReply {
@@ -123,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_was_waited_for_has_a_vote() {
+    fn every_outcome_except_pending_maps_to_a_vote() {
         let failed = |kind| NodeOutcome::Failed(BackendError::new(kind, "test"));
         for (outcome, vote) in [
             (NodeOutcome::Granted, Some(Vote::Yes)),

@@ -1,4 +1,7 @@
-//! For how long a lock is held at least and at most.
+//! Implements the `min_hold` and `max_hold` options, which limit how briefly and for how long a lock is held.
+//!
+//! [`HoldLimits`] stores the two limits as durations, and calculates the TTL that a request needs. Once the
+//! lock is acquired, the durations are converted to points in time, which [`HoldUntil`] stores.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +11,8 @@ use crate::{
     validation_error::InvalidRequest,
 };
 
-/// The bounds of one request, or what is left of them at a hand-over.
+/// The minimum and maximum hold times of a request. For a lock that is transferred to another process, these
+/// are the times that remain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HoldLimits {
     pub(crate) min: Option<Duration>,
@@ -16,48 +20,55 @@ pub(crate) struct HoldLimits {
 }
 
 impl HoldLimits {
-    /// Validates the TTL of a request.
+    /// Validates `ttl`, and returns the TTL for the lock's keys.
     ///
-    /// The maximum hold ends only the lease. The keys get the whole TTL, so that they still exclude other
-    /// clients while the work is stopping. The maximum replaces the TTL only if that TTL would be too long to
-    /// be valid.
+    /// The maximum hold limits only how long the lock is valid. The keys get the whole TTL, so that they
+    /// still exclude other clients while the holder is stopping its work. If `ttl` is longer than the manager
+    /// allows but the maximum hold is not, the maximum hold is used as the TTL.
     pub(crate) fn ttl(self, settings: &Settings, ttl: Duration) -> Result<Ttl, InvalidRequest> {
-        let first_validity = settings.ttl(self.max.map_or(ttl, |max| ttl.min(max)))?;
-        Ok(settings.ttl(ttl).unwrap_or(first_validity))
+        let capped_ttl = settings.ttl(self.max.map_or(ttl, |max| ttl.min(max)))?;
+        Ok(settings.ttl(ttl).unwrap_or(capped_ttl))
     }
 
-    /// Returns for how long a lock is valid if its keys have this validity and it is not extended.
-    pub(crate) fn limit(self, validity: Duration) -> Duration {
+    /// Returns `validity` or the maximum hold time, whichever is shorter.
+    pub(crate) fn cap_validity(self, validity: Duration) -> Duration {
         self.max.map_or(validity, |max| validity.min(max))
     }
 
-    /// The TTL that the nodes are asked for in place of `ttl`: longer, if the validity would not last for the
-    /// minimum.
-    pub(crate) fn cover(self, settings: &Settings, ttl: Ttl) -> Result<Ttl, InvalidRequest> {
-        Ok(self.least_ttl(settings)?.map_or(ttl, |least| least.max(ttl)))
+    /// Returns the TTL to request from the nodes. The result is `ttl`, unless the lock needs a longer TTL to
+    /// remain valid for the whole minimum hold.
+    pub(crate) fn ttl_covering_min_hold(self, settings: &Settings, ttl: Ttl) -> Result<Ttl, InvalidRequest> {
+        Ok(self.shortest_ttl_for_min_hold(settings)?.map_or(ttl, |shortest| shortest.max(ttl)))
     }
 
-    /// The shortest TTL with a validity that lasts for the minimum, if there is one.
-    pub(crate) fn least_ttl(self, settings: &Settings) -> Result<Option<Ttl>, InvalidRequest> {
+    /// Returns the shortest TTL that keeps a lock valid for the minimum hold, or `None` if there is no
+    /// minimum.
+    ///
+    /// Fails if the minimum hold exceeds the maximum hold, or needs a longer TTL than the manager allows.
+    pub(crate) fn shortest_ttl_for_min_hold(
+        self,
+        settings: &Settings,
+    ) -> Result<Option<Ttl>, InvalidRequest> {
         let Some(min_hold) = self.min.filter(|min| !min.is_zero()) else { return Ok(None) };
         if let Some(max_hold) = self.max.filter(|max| min_hold > *max) {
             return Err(InvalidRequest::MinHoldTooLong { min_hold, max_hold });
         }
-        // Of more than that, the TTL is too long anyway.
+        // Capping the minimum at `MAX_TTL` hides no error: with the drift allowance added, the TTL is still
+        // too long, and the next line rejects it.
         let needed = settings.drift.ttl_for(min_hold.min(MAX_TTL), Ttl::UNBOUNDED);
         settings.ttl(needed.get()).map(Some)
     }
 
-    /// The moments when a lock that has been held since `start` may be released, and has to be. `None` when it
-    /// has neither: most locks.
-    pub(crate) fn from(self, start: Instant) -> Option<Box<HoldUntil>> {
+    /// Returns the times at which the two limits end for a lock that was acquired at `start`, or `None` if
+    /// the lock has no limits.
+    pub(crate) fn starting_at(self, start: Instant) -> Option<Box<HoldUntil>> {
         let after = |limit: Option<Duration>| limit.and_then(|limit| start.checked_add(limit));
         let until = HoldUntil { min: after(self.min), max: after(self.max) };
         (until.min.is_some() || until.max.is_some()).then(|| Box::new(until))
     }
 }
 
-/// Until when a lock is held, at least and at most.
+/// The times at which a lock's minimum hold and maximum hold end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HoldUntil {
     pub(crate) min: Option<Instant>,
@@ -65,15 +76,16 @@ pub(crate) struct HoldUntil {
 }
 
 impl HoldUntil {
-    /// Limits the end of a validity to the end of the maximum hold.
-    pub(crate) fn cut(&self, valid_until: Instant) -> Instant {
+    /// Returns `valid_until` or the end of the maximum hold, whichever comes first.
+    pub(crate) fn cap_valid_until(&self, valid_until: Instant) -> Instant {
         self.max.map_or(valid_until, |max| max.min(valid_until))
     }
 
-    /// What is left at `now`. A minimum in the past becomes `None`, a maximum in the past becomes zero.
-    pub(crate) fn left(&self, now: Instant) -> HoldLimits {
-        let left = |until: Instant| until.saturating_duration_since(now);
-        HoldLimits { min: self.min.map(left).filter(|min| !min.is_zero()), max: self.max.map(left) }
+    /// Returns how much of each limit remains at `now`. A minimum hold that has passed becomes `None`, and a
+    /// maximum hold that has passed becomes zero.
+    pub(crate) fn remaining(&self, now: Instant) -> HoldLimits {
+        let remaining = |until: Instant| until.saturating_duration_since(now);
+        HoldLimits { min: self.min.map(remaining).filter(|min| !min.is_zero()), max: self.max.map(remaining) }
     }
 }
 
@@ -101,55 +113,56 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_are_asked_for_the_longer_of_the_ttl_and_what_the_minimum_needs() {
+    fn ttl_is_raised_just_enough_to_cover_min_hold() {
         let settings = settings(None, 0.01);
         let ttl = settings.ttl(s(10)).unwrap();
         for min in [Duration::ZERO, Duration::from_nanos(1), s(1), Duration::from_millis(9_897)] {
-            assert_eq!(limits(min, None).cover(&settings, ttl), Ok(ttl), "{min:?}");
+            assert_eq!(limits(min, None).ttl_covering_min_hold(&settings, ttl), Ok(ttl), "{min:?}");
         }
-        assert_eq!(HoldLimits::default().cover(&settings, ttl), Ok(ttl));
+        assert_eq!(HoldLimits::default().ttl_covering_min_hold(&settings, ttl), Ok(ttl));
         for min in [s(10), s(60), MAX_TTL / 2] {
-            let asked = limits(min, Some(min)).cover(&settings, ttl).unwrap();
-            let over = settings.drift.validity(asked) - min;
-            assert!(over <= Duration::from_millis(2), "{min:?}: {over:?}");
+            let requested = limits(min, Some(min)).ttl_covering_min_hold(&settings, ttl).unwrap();
+            let excess = settings.drift.validity(requested) - min;
+            assert!(excess <= Duration::from_millis(2), "{min:?}: {excess:?}");
         }
     }
 
     #[test]
-    fn a_minimum_whose_ttl_is_too_long_is_refused() {
+    fn min_hold_that_needs_more_than_max_ttl_is_rejected() {
         let guarded = settings(Some(s(60)), 0.01);
         let ttl = guarded.ttl(s(10)).unwrap();
-        assert!(limits(s(59), None).cover(&guarded, ttl).is_ok());
-        let Err(InvalidRequest::TtlTooLong { ttl: needed, max }) = limits(s(60), None).cover(&guarded, ttl)
+        assert!(limits(s(59), None).ttl_covering_min_hold(&guarded, ttl).is_ok());
+        let Err(InvalidRequest::TtlTooLong { ttl: needed, max }) =
+            limits(s(60), None).ttl_covering_min_hold(&guarded, ttl)
         else {
-            panic!("with the drift, it takes more than a minute")
+            panic!("with the drift allowance, a minimum hold of 60 s needs a TTL above the 60 s limit")
         };
         assert!(needed > s(60) && needed < s(61) && max == s(60), "{needed:?}, {max:?}");
         for (min, drift) in [(MAX_TTL, 0.0), (Duration::MAX, 0.01), (s(1), 0.999_999_999_9)] {
             let settings = settings(None, drift);
-            let refused = limits(min, None).cover(&settings, ttl);
-            assert!(matches!(refused, Err(InvalidRequest::TtlTooLong { max: MAX_TTL, .. })), "{refused:?}");
+            let result = limits(min, None).ttl_covering_min_hold(&settings, ttl);
+            assert!(matches!(result, Err(InvalidRequest::TtlTooLong { max: MAX_TTL, .. })), "{result:?}");
         }
     }
 
     #[test]
-    fn a_minimum_over_the_maximum_is_refused() {
+    fn min_hold_longer_than_max_hold_is_rejected() {
         let settings = settings(None, 0.01);
         let ttl = settings.ttl(s(1)).unwrap();
         let (min_hold, max_hold) = (s(3), s(2));
-        let refused = limits(min_hold, Some(max_hold)).cover(&settings, ttl);
-        assert_eq!(refused, Err(InvalidRequest::MinHoldTooLong { min_hold, max_hold }));
+        let result = limits(min_hold, Some(max_hold)).ttl_covering_min_hold(&settings, ttl);
+        assert_eq!(result, Err(InvalidRequest::MinHoldTooLong { min_hold, max_hold }));
     }
 
     #[test]
-    fn what_is_left_of_the_bounds_goes_to_whoever_takes_the_lock_over() {
+    fn hold_limits_count_down_and_max_hold_caps_validity() {
         let start = IdleRuntime::default().now();
-        let until = limits(s(3), Some(s(5))).from(start).unwrap();
-        assert_eq!(until.left(start + s(1)), limits(s(2), Some(s(4))));
-        assert_eq!(until.left(start + s(3)), HoldLimits { min: None, max: Some(s(2)) });
-        assert_eq!(until.left(start + s(9)), HoldLimits { min: None, max: Some(s(0)) });
-        assert_eq!(HoldLimits::default().from(start), None);
-        assert_eq!(until.cut(start + s(4)), start + s(4));
-        assert_eq!(until.cut(start + s(6)), start + s(5));
+        let until = limits(s(3), Some(s(5))).starting_at(start).unwrap();
+        assert_eq!(until.remaining(start + s(1)), limits(s(2), Some(s(4))));
+        assert_eq!(until.remaining(start + s(3)), HoldLimits { min: None, max: Some(s(2)) });
+        assert_eq!(until.remaining(start + s(9)), HoldLimits { min: None, max: Some(s(0)) });
+        assert_eq!(HoldLimits::default().starting_at(start), None);
+        assert_eq!(until.cap_valid_until(start + s(4)), start + s(4));
+        assert_eq!(until.cap_valid_until(start + s(6)), start + s(5));
     }
 }

@@ -1,10 +1,14 @@
-//! Extending a lock in the background.
+//! Defines [`KeepAlive`], the guard that keeps a lock from expiring while work continues.
+//!
+//! The guard registers its lock with the lock manager's `Extender`, whose background task extends the lock
+//! until the guard is dropped. This file also implements the single extension that the task runs, which
+//! includes choosing the time of the next extension.
 
 use std::{fmt, num::NonZeroU64, sync::Arc, time::Duration};
 
 use crate::{
     error::Error,
-    extender::{Extendable, ExtenderEntry, Load, Next},
+    extender::{Extendable, ExtenderEntry, Load, NextExtension},
     lock::{
         Lock, UnlockOutcome,
         lease::{Lease, LeaseState},
@@ -52,7 +56,8 @@ use crate::{
 /// to expiring.
 #[must_use = "dropping a lock releases it; bind it with `let lock = ..`, because `let _ = ..` drops it"]
 pub struct KeepAlive {
-    /// Dropped first: a lock that is being released is not extended.
+    /// The lock's registration with the extender. This field must come before `lock`, so that dropping the
+    /// guard stops the extensions before it releases the lock.
     _entry: ExtenderEntry,
     lock: Lock,
 }
@@ -63,10 +68,12 @@ impl KeepAlive {
         let nodes = &state.nodes;
         let renewal = Renewal::new(lock.ttl(), nodes.drift(), lock.hold_until(|until| until.max));
         let deadline = state.valid_until();
-        let (now, won) = (nodes.now(), state.confirmed());
-        let due = renewal.first(now, won, |max| nodes.draw(max));
-        let next = Next { due, deadline, load: Load::Light };
-        let entry = nodes.extenders.get_or_borrow(|| false).keep(state.lock(), renewal, next);
+        let (now, confirmed_at) = (nodes.now(), state.confirmed_at());
+        let due = renewal.first_due(now, confirmed_at, |max| nodes.random_up_to(max));
+        let next = NextExtension { due, deadline, load: Load::Light };
+        // Never borrow another runtime's extender, because the extensions would stall whenever that runtime
+        // does.
+        let entry = nodes.extenders.get_or_borrow(|| false).register(state.uncounted_ref(), renewal, next);
         Self { _entry: entry, lock }
     }
 
@@ -231,24 +238,24 @@ impl fmt::Debug for KeepAlive {
 }
 
 impl Extendable for LeaseState {
-    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<Next>> {
+    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<NextExtension>> {
         Box::pin(async move {
             let nodes = &self.nodes;
             let start = nodes.now();
             let ttl = renewal.ttl(start)?;
-            let left = self.valid_until().saturating_duration_since(start);
-            let extended = self.extend_within(ttl, renewal.timeout(left), renewal.until()).await;
+            let remaining = self.valid_until().saturating_duration_since(start);
+            let extended = self.extend_within(ttl, renewal.timeout(remaining), renewal.until()).await;
             let due = match &extended {
-                Ok(()) => renewal.next(start, |max| nodes.draw(max)),
+                Ok(()) => renewal.next_due(start, |max| nodes.random_up_to(max)),
                 Err(Error::Lost(_)) => return None,
-                Err(_) => renewal.retry(nodes.now()),
+                Err(_) => renewal.retry_due(nodes.now()),
             };
             let load = match extended {
-                Err(Error::NoQuorum(_)) => Load::TooMuch,
+                Err(Error::NoQuorum(_)) => Load::Overloaded,
                 _ if nodes.now() - start > nodes.timeout(ttl) / 4 => Load::Heavy,
                 _ => Load::Light,
             };
-            Some(Next { due, deadline: self.valid_until(), load })
+            Some(NextExtension { due, deadline: self.valid_until(), load })
         })
     }
 }

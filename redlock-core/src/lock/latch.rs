@@ -1,4 +1,7 @@
-//! A flag that is set once and can be waited for, by any number of tasks.
+//! Provides a one-time signal that any number of tasks can wait for.
+//!
+//! A lock uses the signal to wake the tasks that wait in `Lease::lost` when the lock is released or lost. The
+//! signal is a shared oneshot channel, which is only allocated when the first task starts to wait.
 
 use std::{
     mem,
@@ -11,16 +14,18 @@ use futures_util::{
     future::{OptionFuture, Shared},
 };
 
-/// A flag that is set once: when it is dropped, at the latest.
+/// A flag that tasks can wait for and that is never cleared. Dropping the latch also wakes the waiting tasks.
 #[derive(Debug, Default)]
 pub(crate) struct Latch(Mutex<State>);
 
 #[derive(Debug, Default)]
 enum State {
-    /// Most are set before anybody waits.
+    /// The flag is not set, and no task has waited for it yet. Most latches are set while in this state, and
+    /// so never allocate a channel.
     #[default]
     Unwatched,
-    /// Dropping the sender is the signal.
+    /// The flag is not set, and at least one task has waited for it. Dropping the sender wakes all waiting
+    /// tasks.
     Watched {
         _sender: Sender<()>,
         signal: Shared<Receiver<()>>,
@@ -29,13 +34,15 @@ enum State {
 }
 
 impl Latch {
+    /// Sets the flag, and wakes all tasks that are waiting for it.
     pub(crate) fn set(&self) {
-        // Dropped outside of the lock, because wakers are foreign code.
+        // Dropping the old state calls the wakers, which can run arbitrary code. The mutex must be unlocked
+        // by then.
         let before = mem::replace(&mut *self.state(), State::Set);
         drop(before);
     }
 
-    /// Completes when the flag is set, at once when it is already.
+    /// Returns a future that completes when the flag is set, or immediately if the flag is already set.
     pub(crate) fn wait(&self) -> impl Future<Output = ()> + Send + Unpin + use<> {
         let mut state = self.state();
         if let State::Unwatched = *state {
@@ -61,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn early_and_late_waiters_see_the_latch() {
+    fn waits_complete_whether_started_before_or_after_set() {
         let mut cx = Context::from_waker(Waker::noop());
         let latch = Latch::default();
         let mut early = [latch.wait(), latch.wait()];
@@ -76,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latch_that_is_dropped_is_set() {
+    fn dropping_the_latch_completes_pending_waits() {
         let mut cx = Context::from_waker(Waker::noop());
         let latch = Latch::default();
         let mut wait = latch.wait();
@@ -86,7 +93,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn waiters_on_other_tasks_are_woken() {
+    async fn setting_the_latch_wakes_all_waiting_tasks() {
         let latch = Latch::default();
         let tasks: Vec<_> = (0..3).map(|_| tokio::spawn(latch.wait())).collect();
         tokio::task::yield_now().await;

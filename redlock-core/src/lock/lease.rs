@@ -1,4 +1,9 @@
-//! A held lock: until when it is valid, how it ends, and a view of it for the code that it guards.
+//! Tracks whether a held lock is still valid, extends it, and releases it after it has been dropped.
+//!
+//! A lock, its [`Lease`] handles and the keep-alive task all share one [`LeaseState`]. That state stores the
+//! time at which the lock expires on the local clock, so checking the validity needs no request. The lock and
+//! its leases refer to the state through a counted [`LeaseRef`], which lets the last of them release a
+//! dropped lock.
 
 use std::{
     fmt, mem,
@@ -14,13 +19,13 @@ use std::{
 use futures_util::future::{Either, select};
 
 use crate::{
-    error::{Error, LossCause, LostRound},
+    error::{Error, FailedRound, LossCause},
     lock::latch::Latch,
     queue::Ticket,
     resources::Resources,
     round::{annotation, claim::Claim, held, nodes::Nodes},
     rules::drift::Ttl,
-    telemetry::{Call, Kind, LockTelemetry, Loss, Outcome},
+    telemetry::{Call, CallKind, LockTelemetry, Loss, Outcome},
 };
 
 /// A cloneable handle that tells the code working under a lock whether the lock is still valid.
@@ -57,11 +62,11 @@ use crate::{
 /// dropped or the TTL expires. An explicit [`unlock`](crate::Lock::unlock) does not wait for leases.
 #[derive(Clone)]
 pub struct Lease {
-    state: Share,
+    state: LeaseRef,
 }
 
 impl Lease {
-    pub(crate) fn new(state: Share) -> Self {
+    pub(crate) fn new(state: LeaseRef) -> Self {
         Self { state }
     }
 
@@ -175,34 +180,38 @@ impl fmt::Debug for Lease {
     }
 }
 
-/// The part in a lock of its owner, or of code that works under it. Once the owner has dropped the lock,
-/// whoever has the last part releases it.
-pub(crate) struct Share(Arc<LeaseState>);
+/// A counted reference to a lock's state, held by the `Lock` and by each of its [`Lease`] handles.
+///
+/// If the `Lock` is dropped without `unlock`, dropping the last `LeaseRef` releases the lock. The count is
+/// separate from the `Arc`'s count, because the keep-alive task also has an `Arc` and must not delay the
+/// release.
+pub(crate) struct LeaseRef(Arc<LeaseState>);
 
-impl Share {
-    pub(crate) fn of_owner(state: LeaseState) -> Self {
+impl LeaseRef {
+    /// Creates the first reference, which belongs to the `Lock`.
+    pub(crate) fn new(state: LeaseState) -> Self {
         Self(Arc::new(state))
     }
 
-    /// The lock, for the extender, which has no part in it.
-    pub(crate) fn lock(&self) -> Arc<LeaseState> {
+    /// Returns a reference that does not delay the release of a dropped lock. The keep-alive task uses it.
+    pub(crate) fn uncounted_ref(&self) -> Arc<LeaseState> {
         self.0.clone()
     }
 
-    /// Whether nobody else has a part.
+    /// Returns `true` if there is no other `LeaseRef` to this lock.
     pub(crate) fn is_last(&self) -> bool {
-        self.shares.load(Ordering::Acquire) == 1
+        self.ref_count.load(Ordering::Acquire) == 1
     }
 }
 
-impl Clone for Share {
+impl Clone for LeaseRef {
     fn clone(&self) -> Self {
-        self.shares.fetch_add(1, Ordering::Relaxed);
+        self.ref_count.fetch_add(1, Ordering::Relaxed);
         Self(self.0.clone())
     }
 }
 
-impl Deref for Share {
+impl Deref for LeaseRef {
     type Target = LeaseState;
 
     fn deref(&self) -> &Self::Target {
@@ -210,9 +219,9 @@ impl Deref for Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for LeaseRef {
     fn drop(&mut self) {
-        if self.shares.fetch_sub(1, Ordering::AcqRel) == 1 {
+        if self.ref_count.fetch_sub(1, Ordering::AcqRel) == 1 {
             let pending_release = self.state().pending_release.take();
             if pending_release.is_some() {
                 self.release_in_background();
@@ -221,24 +230,27 @@ impl Drop for Share {
     }
 }
 
-/// The shared state of a lock, its leases and its keep-alive.
+/// The state that a held lock shares with its [`Lease`] handles and with the keep-alive task.
 pub(crate) struct LeaseState {
     pub(crate) nodes: Arc<Nodes>,
+    /// The lock's keys and its lock token.
     pub(crate) claim: Arc<Claim>,
-    /// When the round that won it began.
-    since: Instant,
-    /// The fencing token, if it has one.
+    /// The time at which the attempt that acquired the lock began.
+    acquired_at: Instant,
+    /// The fencing token, or `None` if the lock was acquired without fencing.
     pub(crate) fence: Option<NonZeroU64>,
     state: Mutex<Validity>,
-    over: Latch,
-    /// How many have a part in the lock.
-    shares: AtomicUsize,
-    /// Those who wait in this process for the lock are behind it.
+    /// The signal that wakes the tasks in [`LeaseState::ended`] when the lease is ended.
+    end_signal: Latch,
+    /// The number of [`LeaseRef`] values that refer to this state.
+    ref_count: AtomicUsize,
+    /// The lock's place at the front of the lock manager's wait queue. Other calls of this manager that want
+    /// the same lock wait until the ticket is dropped.
     ticket: Mutex<Ticket>,
     telemetry: LockTelemetry,
 }
 
-/// The lock, in a line.
+/// Prints a one-line summary of the lock, which `Lock`, `Lease` and `KeepAlive` use in their `Debug` output.
 impl fmt::Debug for LeaseState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut lock = f.debug_struct("Lock");
@@ -250,21 +262,26 @@ impl fmt::Debug for LeaseState {
     }
 }
 
+/// The part of a [`LeaseState`] that changes as the lock is extended, lost or released.
 #[derive(Debug)]
 struct Validity {
+    /// The time on the local clock at which the lock expires, unless it is extended.
     valid_until: Instant,
-    /// When the last successful acquire or extension began.
-    confirmed: Instant,
-    /// Released, or known to be lost. It never changes back.
-    over: bool,
-    /// Whether `valid_until` is the end of the maximum hold.
+    /// The time at which the last successful acquire or extension began.
+    confirmed_at: Instant,
+    /// Whether the lock has been released, given up or found to be lost. This flag is never cleared.
+    has_ended: bool,
+    /// Whether `valid_until` is the end of the maximum hold. If so, an expiry is reported as
+    /// `LossCause::MaxHold`.
     ends_at_max_hold: bool,
-    /// The last extension, if it failed while the lease was still valid. It explains a later loss.
-    failed_extension: Option<Box<LostRound>>,
-    /// The end of the minimum hold, if the lease was ended before it while it was still valid.
+    /// The last extension, if it failed. Should the lock be lost, the error includes this extension's
+    /// replies.
+    failed_extension: Option<Box<FailedRound>>,
+    /// The end of the minimum hold, if the lock was unlocked or dropped before that time while it was still
+    /// valid. The keys must not be removed before then.
     kept_until: Option<Instant>,
-    /// Set once the owner has dropped the lock. It makes `Redlock::idle` wait until the last lease has
-    /// released it.
+    /// A clone of the manager's counter of background work, which is stored when the `Lock` is dropped. It
+    /// tells the last [`LeaseRef`] to release the lock, and makes `Redlock::idle` wait until then.
     pending_release: Option<Arc<()>>,
 }
 
@@ -272,7 +289,7 @@ impl LeaseState {
     pub(crate) fn new(
         nodes: Arc<Nodes>,
         claim: Arc<Claim>,
-        since: Instant,
+        acquired_at: Instant,
         valid_until: Instant,
         max_hold_end: Option<Instant>,
         ticket: Ticket,
@@ -280,24 +297,24 @@ impl LeaseState {
     ) -> Self {
         let state = Mutex::new(Validity {
             valid_until,
-            confirmed: since,
-            over: false,
+            confirmed_at: acquired_at,
+            has_ended: false,
             ends_at_max_hold: max_hold_end == Some(valid_until),
             failed_extension: None,
             kept_until: None,
             pending_release: None,
         });
         let telemetry = LockTelemetry::begin(nodes.telemetry(), &**nodes.runtime());
-        let (over, ticket) = (Latch::default(), Mutex::new(ticket));
-        let shares = AtomicUsize::new(1);
-        Self { nodes, claim, since, fence, state, over, shares, ticket, telemetry }
+        let (end_signal, ticket) = (Latch::default(), Mutex::new(ticket));
+        let ref_count = AtomicUsize::new(1);
+        Self { nodes, claim, acquired_at, fence, state, end_signal, ref_count, ticket, telemetry }
     }
 
-    /// The remaining validity; `None` when it has ended or the lease is over.
+    /// Returns how long the lock remains valid, or `None` if it has expired or the lease has been ended.
     pub(crate) fn remaining(&self) -> Option<Duration> {
         let state = self.state();
         let now = self.nodes.now();
-        if state.over {
+        if state.has_ended {
             None
         } else {
             state.valid_until.checked_duration_since(now).filter(|left| !left.is_zero())
@@ -309,32 +326,35 @@ impl LeaseState {
     }
 
     /// Returns when the last successful acquire or extension began.
-    pub(crate) fn confirmed(&self) -> Instant {
-        self.state().confirmed
+    pub(crate) fn confirmed_at(&self) -> Instant {
+        self.state().confirmed_at
     }
 
-    /// Returns the error for a lease that is no longer valid, with the cause of the loss.
-    pub(crate) fn loss(&self) -> Error {
+    /// Returns the [`Error::Lost`] for a lock that is no longer valid, including the cause of the loss.
+    pub(crate) fn loss_error(&self) -> Error {
         let state = self.state();
         let (cause, round) = match state.failed_extension.as_deref() {
             Some(failed) if failed.no_quorum_holds => (LossCause::KeysGone, failed.clone()),
-            _ if state.ends_at_max_hold => (LossCause::MaxHold, LostRound::lapsed()),
+            _ if state.ends_at_max_hold => (LossCause::MaxHold, FailedRound::expired()),
             Some(failed) => (LossCause::NoQuorum, failed.clone()),
-            None => (LossCause::Expired, LostRound::lapsed()),
+            None => (LossCause::Expired, FailedRound::expired()),
         };
         round.into_loss(&self.claim.resources, cause)
     }
 
-    /// Ends the lease in this process: it is released, lost, or handed over. Returns whether it was still
-    /// valid.
+    /// Makes the lease invalid for good, and wakes the tasks that wait for its end. Returns `true` if the
+    /// lease was still valid.
+    ///
+    /// This is called when the lock is released, lost, forgotten or transferred. It sends nothing to the
+    /// nodes.
     pub(crate) fn end(&self) -> bool {
         self.claim.ledger.close();
-        let (was_over, valid_until) = {
+        let (had_ended, valid_until) = {
             let mut state = self.state();
-            (mem::replace(&mut state.over, true), state.valid_until)
+            (mem::replace(&mut state.has_ended, true), state.valid_until)
         };
-        self.over.set();
-        if was_over {
+        self.end_signal.set();
+        if had_ended {
             return false;
         }
         let (Claim { resources, token, .. }, now) = (&*self.claim, self.nodes.now());
@@ -342,33 +362,39 @@ impl LeaseState {
         now < valid_until
     }
 
-    /// Ends the lease, and lets the last [`Share`] release the lock.
+    /// Ends the lease because the `Lock` was dropped, and arranges for the last [`LeaseRef`] to release the
+    /// lock.
     pub(crate) fn end_by_drop(&self) {
         self.end();
         self.state().pending_release = Some(self.nodes.settings().background.clone());
     }
 
+    /// Returns the lock's first key without the key prefix.
     pub(crate) fn name(&self) -> &str {
         let key = self.claim.resources.iter().next().unwrap_or_default();
         let prefix = self.nodes.settings().key_prefix.as_deref().unwrap_or_default();
         key.strip_prefix(prefix).unwrap_or(key)
     }
 
-    /// Ends a valid lease whose minimum hold, which lasts until `min`, has not passed. Its keys must then
-    /// remain.
+    /// Ends the lease without releasing the keys, if the lock is still valid and `min_hold_end` has not been
+    /// reached.
     ///
-    /// Returns how long other clients are still excluded, or `None` if the lock can be released as usual.
-    pub(crate) fn keep_until(&self, min: Option<Instant>) -> Option<Duration> {
-        let min = min?;
-        let rest_of_minimum = min.checked_duration_since(self.nodes.now()).filter(|rest| !rest.is_zero())?;
+    /// Returns how long the keys will still exclude other clients: the rest of the minimum hold, or the rest
+    /// of the validity if the backends cannot shorten a TTL. Returns `None`, and changes nothing, if the
+    /// caller should release the lock as usual.
+    pub(crate) fn keep_until(&self, min_hold_end: Option<Instant>) -> Option<Duration> {
+        let min_hold_end = min_hold_end?;
+        let rest_of_minimum =
+            min_hold_end.checked_duration_since(self.nodes.now()).filter(|rest| !rest.is_zero())?;
         let validity = self.remaining()?;
-        self.state().kept_until = Some(min);
+        self.state().kept_until = Some(min_hold_end);
         self.end();
         drop(self.take_ticket());
         Some(if self.nodes.can_shorten() { rest_of_minimum } else { validity })
     }
 
-    /// Releases a lock that was dropped. Before its minimum hold has passed, this only shortens the keys.
+    /// Releases a dropped lock in a background task. If the minimum hold has not passed, the keys are not
+    /// removed, but are set to expire when the minimum hold ends.
     fn release_in_background(&self) {
         let Self { nodes, claim, .. } = self;
         let kept_until = self.state().kept_until;
@@ -381,21 +407,23 @@ impl LeaseState {
             }
             return;
         }
-        let answered = nodes.release_all(claim).until_most_replied();
-        let released = self.take_ticket().pass_on_behind(answered);
+        let answered = nodes.release_all(claim).until_majority_replied();
+        let released = self.take_ticket().release_and_pass_turn(answered);
         nodes.run_in_background(async { released.await.until(|_| false).await });
         annotation::remove_later(nodes, claim);
     }
 
-    /// Takes the lock's place in the queue of the process. Dropping the ticket passes the turn on.
+    /// Takes the lock's ticket, which is its place in the manager's wait queue. Dropping the ticket lets the
+    /// next local waiter try to acquire the lock.
     ///
-    /// The pause that lets other processes acquire the lock counts from here, because this is when the
-    /// release is sent. A dropped lock gets here only when its last lease is dropped.
+    /// This method also records the time of the release. The backoff that gives other processes a chance to
+    /// acquire the lock counts from that time. It is not recorded in `end`, because a dropped lock ends at
+    /// once but is released only when its last `Lease` is dropped.
     pub(crate) fn take_ticket(&self) -> Ticket {
         let ticket = self.ticket().take();
         if ticket.is_queued() {
             let (disputed, now) = (self.claim.ledger.close(), self.nodes.now());
-            ticket.rivals(|rivals| rivals.released(disputed, self.since, now));
+            ticket.contention(|contention| contention.record_released(disputed, self.acquired_at, now));
         }
         ticket
     }
@@ -404,49 +432,63 @@ impl LeaseState {
         self.ticket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Completes when the lease is over or its validity has ended, whatever the nodes do: the deadline is
-    /// local.
+    /// Waits until the lease is ended or the lock expires. The wait uses a local timer, so it completes even
+    /// if no node is reachable.
     pub(crate) async fn ended(&self) {
         while self.remaining().is_some() {
-            let lapsed = self.nodes.settings().sleep_until(self.valid_until());
-            if let Either::Left(_) = select(self.over.wait(), lapsed).await {
+            let expiry = self.nodes.settings().sleep_until(self.valid_until());
+            if let Either::Left(_) = select(self.end_signal.wait(), expiry).await {
                 return;
             }
         }
-        if !self.state().over {
+        if !self.state().has_ended {
             self.report_lost(Loss::Expired);
         }
     }
 
-    /// Asks all nodes to let the keys live for `ttl` from now, or for the remaining validity if that is
-    /// longer: the validity has to rest on the keys that the nodes confirm now, since others may have been
-    /// lost and written again. An extension counts only if a quorum confirms it while the lease is still
-    /// valid. Otherwise the validity stays as it was.
+    /// Extends the keys on all nodes so that they expire `ttl` from now.
+    ///
+    /// If more than `ttl` of the validity remains, the request covers the remaining validity instead. Some
+    /// nodes may have lost the keys and had them restored since the last extension, so the whole validity
+    /// must be backed by the keys that the nodes confirm in this round.
+    ///
+    /// The extension counts only if a quorum confirms it while the lock is still valid. A failed extension
+    /// never lengthens the validity.
     pub(crate) async fn extend(&self, ttl: Ttl) -> Result<(), Error> {
         self.extend_within(ttl, Duration::MAX, None).await
     }
 
-    /// As [`LeaseState::extend`], but waits for replies no longer than `timeout`, and for a validity that
-    /// ends at `most`.
+    /// Extends the lock like [`LeaseState::extend`], with two more limits. The call waits at most `timeout`
+    /// for replies, and the lock does not become valid beyond `max_hold_end`.
     pub(crate) async fn extend_within(
         &self,
         ttl: Ttl,
         timeout: Duration,
-        most: Option<Instant>,
+        max_hold_end: Option<Instant>,
     ) -> Result<(), Error> {
         let Claim { resources, token, .. } = &*self.claim;
         let (telemetry, clock) = (self.nodes.telemetry(), &**self.nodes.runtime());
-        let call = Call::begin(telemetry, Kind::Extend, clock, resources, Some(token));
-        call.watch(|| self.confirm(ttl, timeout, most), |()| Outcome::Extended).await
+        let call = Call::begin(telemetry, CallKind::Extend, clock, resources, Some(token));
+        call.instrument(|| self.run_extension(ttl, timeout, max_hold_end), |()| Outcome::Extended).await
     }
 
-    /// Reports a loss to operators, once.
+    /// Reports the loss of the lock in the logs and metrics. Only the first report for each lock has an
+    /// effect.
     pub(crate) fn report_lost(&self, loss: Loss) {
         let Claim { resources, token, .. } = &*self.claim;
         self.telemetry.lost(self.nodes.telemetry(), resources, token, loss);
     }
 
-    async fn confirm(&self, ttl: Ttl, timeout: Duration, most: Option<Instant>) -> Result<(), Error> {
+    /// Runs one round of extension requests, and updates the lease with the result.
+    ///
+    /// Ends the lease and returns [`Error::Lost`] if the lock has expired or no quorum has its keys. After
+    /// any other failure, the lock keeps its remaining validity.
+    async fn run_extension(
+        &self,
+        ttl: Ttl,
+        timeout: Duration,
+        max_hold_end: Option<Instant>,
+    ) -> Result<(), Error> {
         let start = self.nodes.now();
         let deadline = self.valid_until();
         let left = deadline.saturating_duration_since(start);
@@ -454,18 +496,19 @@ impl LeaseState {
         let extended = if self.remaining().is_some() {
             held::extend(&self.nodes, &self.claim, self.fence, ttl, start, deadline, timeout).await
         } else {
-            Err(LostRound::lapsed())
+            Err(FailedRound::expired())
         };
         let failed = match extended {
             Ok((valid_until, _))
-                if self.extend_to(most.map_or(valid_until, |most| most.min(valid_until))) =>
+                if self.extend_to(max_hold_end.map_or(valid_until, |end| end.min(valid_until))) =>
             {
-                self.record_success(start, most);
-                self.ticket().stay(self.valid_until());
+                self.record_success(start, max_hold_end);
+                self.ticket().block_others_until(self.valid_until());
                 annotation::write(&self.nodes, &self.claim).await;
                 return Ok(());
             }
-            Ok((_, replies)) => LostRound { attempts: 1, replies, ..LostRound::lapsed() },
+            // A quorum confirmed the extension, but the lease had expired or been ended in the meantime.
+            Ok((_, replies)) => FailedRound { attempts: 1, replies, ..FailedRound::expired() },
             Err(failed) => failed,
         };
         if self.remaining().is_some() {
@@ -475,29 +518,32 @@ impl LeaseState {
             }
             self.report_lost(Loss::Gone);
         } else if !failed.no_quorum_holds {
-            // The validity ended during this extension, so its replies matter unless an earlier failure had more time.
+            // The lock expired during this extension. Keep the replies for the error, unless an earlier
+            // failure is already recorded: the nodes had more time to reply to that extension.
             self.state().failed_extension.get_or_insert_with(|| Box::new(failed));
         }
         self.end();
         drop(self.take_ticket());
-        Err(self.loss())
+        Err(self.loss_error())
     }
 
-    /// Records that an extension that began at `start` has succeeded, so that earlier failures explain no
-    /// later loss.
+    /// Records the success of an extension that began at `start`. Any earlier failure is forgotten, so that
+    /// it is not reported as the cause of a later loss.
     fn record_success(&self, start: Instant, max_hold_end: Option<Instant>) {
         let mut state = self.state();
-        state.confirmed = start;
+        state.confirmed_at = start;
         state.ends_at_max_hold = max_hold_end == Some(state.valid_until);
         state.failed_extension = None;
     }
 
-    /// Moves the deadline, unless it has passed: a lost lease stays lost.
+    /// Makes the lock valid until at least `valid_until`. Returns `false`, and changes nothing, if the lock
+    /// has already expired or the lease has been ended.
     fn extend_to(&self, valid_until: Instant) -> bool {
         let mut state = self.state();
-        // Read under the lock: once a caller has seen it lapsed, it stays lapsed.
+        // Read the clock while holding the mutex. Otherwise another thread could see the lock as expired just
+        // before this method makes it valid again.
         let now = self.nodes.now();
-        let alive = !state.over && now < state.valid_until;
+        let alive = !state.has_ended && now < state.valid_until;
         if alive {
             state.valid_until = state.valid_until.max(valid_until);
         }
@@ -519,11 +565,11 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(1);
 
-    fn held(runtime: &Arc<IdleRuntime>) -> LeaseState {
+    fn valid_lease(runtime: &Arc<IdleRuntime>) -> LeaseState {
         let drift = Drift::new(0.01).unwrap();
         let settings = Settings::new(runtime.clone(), drift);
         let backend = MemoryBackend::new(runtime.clone());
-        let entropy = Entropy::of_system().unwrap();
+        let entropy = Entropy::system().unwrap();
         let nodes = Arc::new(Nodes::new(settings, vec![Box::new(backend)], entropy, None));
         let claim = nodes.claim("a".into(), nodes.ttl(TTL).unwrap(), None, false);
         let valid_until = nodes.now() + TTL;
@@ -532,20 +578,20 @@ mod tests {
     }
 
     #[test]
-    fn an_extension_moves_the_deadline_of_a_valid_lease_only() {
+    fn extension_cannot_revive_an_expired_or_ended_lease() {
         let runtime = Arc::new(IdleRuntime::default());
-        let lease = held(&runtime);
+        let lease = valid_lease(&runtime);
         let later = lease.valid_until() + TTL;
         assert!(lease.extend_to(later));
         assert_eq!(lease.valid_until(), later);
 
         *runtime.ahead.lock().unwrap() += 3 * TTL;
-        assert!(!lease.extend_to(later + 10 * TTL), "it has lapsed");
+        assert!(!lease.extend_to(later + 10 * TTL), "an expired lease must not be extended");
         assert_eq!(lease.remaining(), None);
 
-        let lease = held(&runtime);
+        let lease = valid_lease(&runtime);
         lease.end();
-        assert!(!lease.extend_to(lease.valid_until() + TTL), "it is over");
+        assert!(!lease.extend_to(lease.valid_until() + TTL), "an ended lease must not be extended");
         assert_eq!(lease.remaining(), None);
     }
 }

@@ -1,4 +1,8 @@
-//! The readers that share a key of a node in memory.
+//! Shared (read-write) locks on the in-memory server.
+//!
+//! The server records each reader's lock token and expiry time separately from the key. The key itself holds
+//! the marker `SHARED` until its last reader expires, so writers see it as held. A waiting writer can place a
+//! hold-back on the key, which blocks new readers so that the writer does not starve.
 
 use std::{
     collections::BTreeMap,
@@ -7,97 +11,106 @@ use std::{
 
 use super::{
     keys::Key,
-    server::{Contents, Outcome},
+    server::{Outcome, ServerState},
 };
 use crate::{
     backend::inspect::HolderPrefix,
     resources::Resources,
-    token::{SHARED, Token},
+    token::{SHARED_MARKER, Token},
 };
 
-/// A request of a reader.
+/// An operation that a reader of a shared lock can request. Each `Duration` is the requested TTL.
 #[derive(Clone, Copy)]
-pub(super) enum Reading<'a> {
+pub(super) enum ReaderOp<'a> {
     Acquire(Duration),
     Extend(Duration),
     Shorten(Duration),
-    /// The token that it replaces.
+    /// Transfers a reader's hold from the old lock token, which is given here, to the request's token.
     Replace(Duration, &'a Token),
     Release,
 }
 
-/// The readers of each key that has any, by their tokens, and until when each reads. The key itself holds
-/// [`SHARED`] until the last of them.
+/// Maps each key that has readers to those readers' lock tokens and expiry times.
 pub(super) type Readers = BTreeMap<String, BTreeMap<String, Instant>>;
 
-impl Contents {
-    /// Serves a reader, all or nothing: whether it has, or had, all of the keys. One that comes `again`
-    /// does not wait for a writer that waits.
-    pub(super) fn read(
+impl ServerState {
+    /// Applies `op` to all of the keys for the reader that `token` identifies.
+    ///
+    /// An acquire, extend or replace changes either all of the keys or none. A shorten or release changes the
+    /// keys that the reader holds, and returns `Outcome::Yes` only if the reader held them all.
+    ///
+    /// `again` means that the reader is restoring keys that this server has lost. Such a reader is not new,
+    /// so a waiting writer's hold-back does not block it.
+    pub(super) fn execute_reader_op(
         &mut self,
         resources: &Resources,
         token: &Token,
-        reading: Reading<'_>,
+        op: ReaderOp<'_>,
         again: bool,
         now: Instant,
     ) -> Outcome {
-        let mut had_all = true;
+        let mut held_all = true;
+        // Check every key before changing any, so that a refused request has no effect.
         for name in resources.iter() {
-            let is_free = self.look(name, now);
-            let reads = self.reads(name, token).is_some();
-            had_all &= reads;
-            let is_waited_for = || !again && self.held_back.get(name, now).is_some();
-            if let Reading::Acquire(_) = reading
-                && !reads
-                && (!is_free || is_waited_for())
+            let is_free_or_shared = self.prune_readers(name, now);
+            let is_reader = self.reader_expiry(name, token).is_some();
+            held_all &= is_reader;
+            let is_held_back = || !again && self.held_back.get(name, now).is_some();
+            if let ReaderOp::Acquire(_) = op
+                && !is_reader
+                && (!is_free_or_shared || is_held_back())
             {
-                let value = self.keys.get(name, now).map_or(SHARED, |key| key.value());
+                let value = self.keys.get(name, now).map_or(SHARED_MARKER, |key| key.value());
                 return Outcome::HeldBy(HolderPrefix::of(value.as_bytes()));
             }
-            let may = match reading {
-                Reading::Acquire(_) => true,
-                Reading::Extend(_) => reads,
-                Reading::Replace(_, old) => reads || self.reads(name, old).is_some(),
-                Reading::Shorten(_) | Reading::Release => true,
+            let is_allowed = match op {
+                ReaderOp::Acquire(_) => true,
+                ReaderOp::Extend(_) => is_reader,
+                ReaderOp::Replace(_, old) => is_reader || self.reader_expiry(name, old).is_some(),
+                ReaderOp::Shorten(_) | ReaderOp::Release => true,
             };
-            if !may {
+            if !is_allowed {
                 return Outcome::No;
             }
         }
+        // Update the reader's expiry time on each key, and make the key expire with its last reader.
         for name in resources.iter() {
-            let until = self.reads(name, token);
-            let until = match reading {
-                Reading::Acquire(ttl) => until.or(Some(now + ttl)),
-                Reading::Extend(ttl) => until.max(Some(now + ttl)),
-                Reading::Replace(ttl, old) => until.max(self.reads(name, old)).max(Some(now + ttl)),
-                Reading::Shorten(ttl) => until.min(Some(now + ttl)),
-                Reading::Release => None,
+            let until = self.reader_expiry(name, token);
+            let until = match op {
+                ReaderOp::Acquire(ttl) => until.or(Some(now + ttl)),
+                ReaderOp::Extend(ttl) => until.max(Some(now + ttl)),
+                ReaderOp::Replace(ttl, old) => until.max(self.reader_expiry(name, old)).max(Some(now + ttl)),
+                ReaderOp::Shorten(ttl) => until.min(Some(now + ttl)),
+                ReaderOp::Release => None,
             };
             let readers = self.readers.entry(name.to_owned()).or_default();
             readers.remove(token.as_str());
-            if let Reading::Replace(_, old) = reading {
+            if let ReaderOp::Replace(_, old) = op {
                 readers.remove(old.as_str());
             }
             readers.extend(until.map(|until| (token.as_str().to_owned(), until)));
             match readers.values().max() {
-                Some(last) => self.keys.put(name, SHARED.to_owned(), *last),
+                Some(last) => self.keys.put(name, SHARED_MARKER.to_owned(), *last),
                 None => {
                     self.readers.remove(name);
-                    if self.keys.get(name, now).is_some_and(|key| key.value() == SHARED) {
+                    if self.keys.get(name, now).is_some_and(|key| key.value() == SHARED_MARKER) {
                         self.keys.remove(name);
                     }
                 }
             }
         }
-        if had_all || !matches!(reading, Reading::Shorten(_) | Reading::Release) {
+        if held_all || !matches!(op, ReaderOp::Shorten(_) | ReaderOp::Release) {
             Outcome::Yes
         } else {
             Outcome::No
         }
     }
 
-    /// Lets new readers wait for the owner, where there are readers now. Of several, the one that waits last
-    /// counts.
+    /// Blocks new readers for `ttl` on each key that currently has readers, so that the waiting writer
+    /// `owner` gets its turn.
+    ///
+    /// If several writers wait for a key, the server keeps only the hold-back that expires last. A zero `ttl`
+    /// cancels the hold-back, provided that it belongs to `owner`.
     pub(super) fn hold_back(
         &mut self,
         resources: &Resources,
@@ -107,33 +120,36 @@ impl Contents {
     ) {
         let owner = owner.map_or("", Token::as_str);
         for name in resources.iter() {
-            self.look(name, now);
-            let known = self.held_back.get(name, now);
+            self.prune_readers(name, now);
+            let existing = self.held_back.get(name, now);
             if ttl.is_zero() {
-                if known.is_some_and(|known| known.value() == owner) {
+                if existing.is_some_and(|existing| existing.value() == owner) {
                     self.held_back.remove(name);
                 }
-            } else if self.readers.contains_key(name) && known.is_none_or(|known| known.expires() < now + ttl)
+            } else if self.readers.contains_key(name)
+                && existing.is_none_or(|existing| existing.expires() < now + ttl)
             {
                 self.held_back.put(name, owner.to_owned(), now + ttl);
             }
         }
     }
 
-    /// Forgets the readers whose time is over, and all of a key that they have lost. Returns whether the key
-    /// is free for a reader.
-    pub(super) fn look(&mut self, name: &str, now: Instant) -> bool {
+    /// Removes a key's expired readers, or all of its readers if the key no longer holds the `SHARED` marker.
+    ///
+    /// Returns `true` if no writer holds the key, which means that the key is either free or shared.
+    pub(super) fn prune_readers(&mut self, name: &str, now: Instant) -> bool {
         let value = self.keys.get(name, now).map(Key::value);
         if let Some(readers) = self.readers.get_mut(name) {
-            readers.retain(|_, until| *until > now && value.is_some_and(|value| value == SHARED));
+            readers.retain(|_, until| *until > now && value.is_some_and(|value| value == SHARED_MARKER));
             if readers.is_empty() {
                 self.readers.remove(name);
             }
         }
-        value.is_none_or(|value| value == SHARED)
+        value.is_none_or(|value| value == SHARED_MARKER)
     }
 
-    fn reads(&self, name: &str, token: &Token) -> Option<Instant> {
+    /// Returns when the reader with `token` expires, or `None` if that token is not a reader of the key.
+    fn reader_expiry(&self, name: &str, token: &Token) -> Option<Instant> {
         self.readers.get(name)?.get(token.as_str()).copied()
     }
 }

@@ -1,4 +1,6 @@
-//! A value that refuses late writes, for the unit tests of services.
+//! A stand-in for a data store that checks fencing tokens, so that users can test their services without a
+//! database. The register keeps one value and the highest fencing token it has seen, and rejects any read or
+//! write with a lower fencing token.
 
 use std::{
     num::NonZeroU64,
@@ -54,7 +56,7 @@ impl<T> FencedRegister<T> {
     /// Returns [`StaleFence`] and leaves the value unchanged if the register has seen a fencing token higher
     /// than `fence`.
     pub fn write(&self, fence: NonZeroU64, value: T) -> Result<(), StaleFence> {
-        self.admit(fence)?.value = value;
+        self.check_fence(fence)?.value = value;
         Ok(())
     }
 
@@ -71,7 +73,7 @@ impl<T> FencedRegister<T> {
     where
         T: Clone,
     {
-        Ok(self.admit(fence)?.value.clone())
+        Ok(self.check_fence(fence)?.value.clone())
     }
 
     /// Returns a clone of the value without checking or recording a fencing token. Use this method in a
@@ -90,7 +92,9 @@ impl<T> FencedRegister<T> {
         self.state().highest
     }
 
-    fn admit(&self, fence: NonZeroU64) -> Result<MutexGuard<'_, Written<T>>, StaleFence> {
+    /// Rejects `fence` if it is stale, and otherwise records it as the highest fencing token seen. Returns
+    /// the locked state, so that the check and the caller's read or write are one atomic step.
+    fn check_fence(&self, fence: NonZeroU64) -> Result<MutexGuard<'_, Written<T>>, StaleFence> {
         let mut state = self.state();
         match state.highest {
             Some(highest) if fence < highest => Err(StaleFence { fence, highest }),
@@ -102,7 +106,7 @@ impl<T> FencedRegister<T> {
     }
 
     fn state(&self) -> MutexGuard<'_, Written<T>> {
-        // A `Clone` that panics leaves the state as it was.
+        // Ignore poisoning: a panic in `T::clone` poisons the mutex, but leaves the state intact.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -120,6 +124,7 @@ pub struct StaleFence {
     pub highest: NonZeroU64,
 }
 
+/// The register's current value, and the highest fencing token of any accepted read or write.
 #[derive(Debug, Default)]
 struct Written<T> {
     value: T,
@@ -135,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_token_is_refused_and_changes_nothing() {
+    fn stale_fencing_token_is_rejected_and_changes_nothing() {
         let register = FencedRegister::new("a");
         assert_eq!(register.highest(), None);
         assert_eq!(register.write(token(5), "b"), Ok(()));
@@ -146,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_may_write_again_and_the_next_ones_may_skip_numbers() {
+    fn writes_with_equal_or_higher_fencing_tokens_succeed() {
         let register = FencedRegister::new(0);
         for (number, value) in [(5, 1), (5, 2), (9, 3), (9, 4), (1_000, 5)] {
             assert_eq!(register.write(token(number), value), Ok(()));
@@ -155,20 +160,20 @@ mod tests {
     }
 
     #[test]
-    fn a_read_refuses_the_holders_before() {
+    fn read_by_later_holder_blocks_writes_by_earlier_holders() {
         let register = FencedRegister::new(100);
         assert_eq!(register.read(token(1)), Ok(100));
         assert_eq!(register.read(token(2)), Ok(100));
         assert_eq!(
             register.write(token(1), 110),
             Err(StaleFence { fence: token(1), highest: token(2) }),
-            "the second holder would overwrite it"
+            "the second holder has already read the value, so it would overwrite this write"
         );
         assert_eq!(register.write(token(2), 150), Ok(()));
     }
 
     #[test]
-    fn a_look_without_a_token_refuses_nobody() {
+    fn get_does_not_record_a_fencing_token() {
         let register = FencedRegister::<u32>::default();
         assert_eq!((register.get(), register.highest()), (0, None));
         assert_eq!(register.write(token(1), 1), Ok(()));

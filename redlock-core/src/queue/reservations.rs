@@ -1,5 +1,6 @@
 //! Keeps the concurrent `lock_any` and semaphore calls of one lock manager from trying the same name.
 //!
+//! A call reserves a name in a local table before it sends its attempt, and other calls skip reserved names.
 //! A reservation only avoids wasted attempts. Mutual exclusion does not depend on it.
 
 use std::{

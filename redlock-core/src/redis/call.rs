@@ -13,7 +13,7 @@ use std::{
 
 use super::{
     command::Command,
-    denial::{is_hash_denied, not_executed},
+    denial::{is_hash_denied, retryable_denial},
     known_server::{now, probe_timeout},
     link::{ClientConnection, Deadline, Link},
     reply::Reply,
@@ -24,7 +24,8 @@ use crate::{
     runtime::{box_cold, within},
 };
 
-/// One request to one server.
+/// The state that is needed to carry out one request on one node: the link, the deadline, and whether to
+/// probe the server.
 pub(super) struct Call<'a, C: ClientConnection> {
     pub(super) link: Arc<Link<C>>,
     pub(super) deadline: Deadline,
@@ -53,13 +54,13 @@ impl<'a, C: ClientConnection> Call<'a, C> {
             if self.caller_enforces_timeout {
                 request.await
             } else {
-                self.within(self.deadline.left(), request).await
+                self.within(self.deadline.remaining(), request).await
             }
         };
         if let Some(keys) = self.needs_probe() {
             return box_cold(self.with_probe(keys, request)).await;
         }
-        let reply = request.await.map_err(|error| self.explain(error))?;
+        let reply = request.await.map_err(|error| self.explain_error(error))?;
         // The link may have reconnected in the meantime, and the new connection may lead to another server.
         match self.needs_probe() {
             Some(keys) => box_cold(self.with_probe(keys, ready(Ok(reply)))).await,
@@ -69,26 +70,27 @@ impl<'a, C: ClientConnection> Call<'a, C> {
 
     /// Sends a command and checks its reply. A script that the server already knows is sent as its hash.
     async fn exchange(&self, command: &mut Command<'_>) -> Result<Reply, BackendError> {
-        let hash = command.hash().filter(|_| self.link.asks_server());
+        let hash = command.hash().filter(|_| self.link.probes_server());
         let reply = self.link.send(command, hash, &self.deadline).await;
         match (&reply, hash) {
             (Err(error), _) if command.is_by_hash() && is_hash_denied(error) => {
-                return Err(self.denied(error));
+                return Err(self.handle_denial(error));
             }
             (Ok(_), Some(hash)) if !command.is_by_hash() => {
-                self.link.server(|server| server.learn_script(hash))
+                self.link.server(|server| server.record_script(hash))
             }
             _ => {}
         }
         let reply = reply?.into_reply();
-        if command.accepts(&reply) { Ok(reply) } else { Err(self.unexpected()) }
+        if command.accepts(&reply) { Ok(reply) } else { Err(self.handle_unexpected_reply()) }
     }
 
-    /// Returns the keys for a probe if the request votes and the link's knowledge of its server is incomplete
-    /// or has to be refreshed.
+    /// Returns the keys to send with a probe, or `None` if this request needs no probe. A probe may be needed
+    /// if the reply counts towards a quorum, and the server is still unknown or its uptime has to be kept up
+    /// to date.
     fn needs_probe(&self) -> Option<&'a Resources> {
         self.voting_keys
-            .filter(|_| self.link.asks_server() && !self.link.server(|server| server.is_settled()))
+            .filter(|_| self.link.probes_server() && !self.link.server(|server| server.needs_no_probe()))
     }
 
     /// Runs a request, and sends a probe alongside it if one is due.
@@ -101,10 +103,10 @@ impl<'a, C: ClientConnection> Call<'a, C> {
         let probe = || async {
             let server = link.destination();
             let send = |mut command| async move { self.exchange(&mut command).await };
-            let probe = server.question(keys, now, || link.is_connected(), send);
-            self.within(probe_timeout(self.deadline.left()), pin!(probe)).await
+            let probe = server.probe(keys, now, || link.is_connected(), send);
+            self.within(probe_timeout(self.deadline.remaining()), pin!(probe)).await
         };
-        link.destination().along_with(|| link.server(Arc::clone), probe, request).await
+        link.destination().run_with_probe(|| link.server(Arc::clone), probe, request).await
     }
 
     /// Runs a request, and fails with a timeout error if it takes longer than `limit`.
@@ -120,24 +122,28 @@ impl<'a, C: ClientConnection> Call<'a, C> {
 
     /// Handles the denial of `SET` or `EVALSHA` by a server whose probe had reported that it allows them.
     ///
-    /// A proxy may have switched to another server, so the link falls back to sending whole scripts. The error
+    /// A proxy may have switched to another server, so the link falls back to sending full scripts. The error
     /// is marked as unsent and disconnected, which makes the lock manager resend the request. Only the lock
-    /// manager can do that safely, because it knows whether a release has been sent in the meantime.
-    pub(super) fn denied(&self, error: &BackendError) -> BackendError {
-        self.link.server(|server| server.distrust());
-        not_executed(error).unsent().disconnected()
+    /// manager can resend safely, because it knows whether a release has been sent in the meantime.
+    pub(super) fn handle_denial(&self, error: &BackendError) -> BackendError {
+        self.link.server(|server| server.fall_back_to_full_scripts());
+        retryable_denial(error).unsent().disconnected()
     }
 
     /// Returns the error for a reply that does not fit its command, and stops trusting the connection.
-    pub(super) fn unexpected(&self) -> BackendError {
+    pub(super) fn handle_unexpected_reply(&self) -> BackendError {
         self.link.distrust();
         Reply::unexpected()
     }
 
-    /// Improves the error of a voting request with what is known about the server, such as that it is a
-    /// Sentinel.
-    pub(super) fn explain(&self, error: BackendError) -> BackendError {
-        if self.voting_keys.is_some() { self.link.server(|server| server.explain(error)) } else { error }
+    /// Adds advice to the error of a request that counts towards a quorum, if a probe has shown that the
+    /// server is a Sentinel.
+    pub(super) fn explain_error(&self, error: BackendError) -> BackendError {
+        if self.voting_keys.is_some() {
+            self.link.server(|server| server.explain_error(error))
+        } else {
+            error
+        }
     }
 }
 
@@ -153,11 +159,15 @@ mod tests {
         redis::{Argument, Node, Value, scripts::SERVER_INFO},
     };
 
-    /// A connection to the server of this number. The name of a key says what becomes of its command.
+    /// A connection to a fake server whose `run_id` is the given number.
+    ///
+    /// A command's first key selects the outcome: `broken` fails with a disconnection, `late` succeeds once
+    /// the `Notify` is signalled, and other keys succeed immediately. A probe is packed as `who`, and returns
+    /// the `run_id`.
     #[derive(Clone)]
-    struct Numbered(u8, Arc<Notify>);
+    struct FakeConnection(u8, Arc<Notify>);
 
-    impl ClientConnection for Numbered {
+    impl ClientConnection for FakeConnection {
         type Packed = String;
 
         fn pack(command: &Command<'_>) -> String {
@@ -183,11 +193,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_grant_over_a_connection_that_was_replaced_meanwhile_comes_with_a_known_server() {
-        let (made, replies) = (AtomicU8::new(1), Arc::new(Notify::new()));
-        let late = replies.clone();
-        let connect =
-            move || Box::pin(ready(Ok(Numbered(made.fetch_add(1, Ordering::Relaxed), late.clone())))) as _;
+    async fn grant_that_arrives_after_a_reconnection_probes_the_new_server() {
+        let (next_id, send_late_reply) = (AtomicU8::new(1), Arc::new(Notify::new()));
+        let notify = send_late_reply.clone();
+        let connect = move || {
+            Box::pin(ready(Ok(FakeConnection(next_id.fetch_add(1, Ordering::Relaxed), notify.clone())))) as _
+        };
         let node = Node::server(Arc::new(connect), None);
         let (token, time) = ("0".repeat(40).parse().unwrap(), Duration::from_secs(60));
         let [any, late, broken] = ["any", "late", "broken"].map(Resources::from);
@@ -201,8 +212,8 @@ mod tests {
         let (extended, ()) = tokio::join!(extend(&late), async {
             node.release(Release::new(&broken, &token, time)).await.unwrap_err();
             node.release(Release::new(&any, &token, time)).await.unwrap();
-            assert_eq!(server(), None, "a release does not ask");
-            replies.notify_one();
+            assert_eq!(server(), None, "a release must not probe the server");
+            send_late_reply.notify_one();
         });
         assert!(extended.is_ok() && server() == Some(2));
     }

@@ -1,5 +1,7 @@
-//! The requests as commands: one for each request, so that it is one round trip, all or nothing, and
-//! idempotent in the token.
+//! Turns lock requests into Redis commands, independently of any client library. Each request becomes a
+//! single command, usually a Lua script, so that it is atomic and takes one round trip. The commands are
+//! idempotent, which makes it safe to repeat a request with the same lock token. A [`Command`] borrows its
+//! keys and arguments from the request, and an adapter copies them into its client library's format.
 
 use std::{fmt, iter, sync::LazyLock, time::Duration};
 
@@ -14,7 +16,7 @@ use crate::{
         inspect::Inspect, note::Note,
     },
     resources::Resources,
-    token::{SHARED, Token},
+    token::{SHARED_MARKER, Token},
 };
 
 /// The Redis command that carries out one lock request.
@@ -41,17 +43,22 @@ use crate::{
 #[derive(Clone, Copy)]
 pub struct Command<'a> {
     name: &'static str,
+    /// The script to run, or `None` for a native command such as `SET`.
     script: Option<&'static Script>,
+    /// The lock keys, one for each resource.
     keys: &'a Resources,
-    /// Which keys beside them follow the keys, one kind after the other.
-    beside: &'static [SideKind],
-    rest: [Option<Argument<'a>>; MAX_REST],
+    /// The kinds of extra key that the script needs, such as fencing counters. For each kind in turn, the
+    /// command lists one extra key for each lock key.
+    side_keys: &'static [SideKind],
+    /// The arguments that follow the keys, which a script receives as `ARGV`. `None` entries are skipped.
+    trailing_args: [Option<Argument<'a>>; MAX_TRAILING_ARGS],
+    /// The replies that are valid for this command.
     shape: Shape,
 }
 
 /// One argument of a [`Command`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-#[allow(clippy::exhaustive_enums, reason = "whoever sends it has to know each kind")]
+#[allow(clippy::exhaustive_enums, reason = "an adapter must handle every variant to send a command")]
 pub enum Argument<'a> {
     /// A string, such as a script, a key, a lock token or a keyword of the command.
     Text(&'a str),
@@ -62,12 +69,13 @@ pub enum Argument<'a> {
     Number(u64),
 }
 
-/// A command that removes a key if it holds a token.
+/// A native command that deletes a key only if the key holds a given value. Such a command can release a lock
+/// without a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removal {
-    /// `DELIFEQ`, of Valkey from 9.0.
+    /// `DELIFEQ`, available in Valkey 9.0 and newer.
     Delifeq,
-    /// `DELEX` with `IFEQ`, of Redis from 8.4, and Valkey from 9.2.
+    /// `DELEX` with the `IFEQ` option, available in Redis 8.4 and newer, and in Valkey 9.2 and newer.
     Delex,
 }
 
@@ -88,23 +96,33 @@ impl<'a> Command<'a> {
     /// with [`Reply::vote`].
     #[must_use]
     pub fn acquire(request: &Acquire<'a>) -> Self {
-        let script = of(request.resources, &scripts::ACQUIRE_ONE, &scripts::ACQUIRE);
-        let again = Some(word(scripts::AGAIN)).filter(|_| request.shared && request.again);
-        let arguments = [Some(text(request.token)), Some(ms(request.ttl)), again];
-        let beside = &[SideKind::Readers, SideKind::Waits];
-        Self::eval(script, request.resources, arguments).or_of_reader(request.shared, &scripts::READ, beside)
+        let script = pick_script(request.resources, &scripts::ACQUIRE_ONE, &scripts::ACQUIRE);
+        let restore_flag = Some(text_arg(scripts::RESTORE_FLAG)).filter(|_| request.shared && request.again);
+        let arguments = [Some(token_arg(request.token)), Some(millis_arg(request.ttl)), restore_flag];
+        let side_keys = &[SideKind::Readers, SideKind::HoldBack];
+        Self::eval(script, request.resources, arguments).or_shared(
+            request.shared,
+            &scripts::ACQUIRE_SHARED,
+            side_keys,
+        )
     }
 
-    /// As [`Command::acquire`] or [`Command::acquire_fenced`], but in place of 0 it replies with
-    /// [`WHO`](scripts::WHO) and the beginning of the value of a key that another token holds.
+    /// Makes an acquire script identify the current holder when it refuses the request.
+    ///
+    /// Call this method on the result of [`Command::acquire`] or [`Command::acquire_fenced`]. Instead of 0,
+    /// the server then replies with [`HELD_BY_PREFIX`](scripts::HELD_BY_PREFIX), followed by the start of the
+    /// held key's value.
     pub(super) fn naming_holder(mut self) -> Self {
         if self.shape == Shape::Fenced {
             self.shape = Shape::FencedOrHeldBy;
-            self.rest[3].get_or_insert(Argument::Number(0));
-            self.rest[4] = Some(word(scripts::WHO));
+            // The prefix must be the fifth argument, so the optional counter TTL before it cannot be omitted.
+            // A TTL of 0 also means that the counters never expire.
+            self.trailing_args[3].get_or_insert(Argument::Number(0));
+            self.trailing_args[4] = Some(text_arg(scripts::HELD_BY_PREFIX));
         } else {
             self.shape = Shape::VoteOrHeldBy;
-            self.rest[2].get_or_insert(word(scripts::WHO));
+            // The restore flag uses the same position, and takes precedence if it is set.
+            self.trailing_args[2].get_or_insert(text_arg(scripts::HELD_BY_PREFIX));
         }
         self
     }
@@ -115,11 +133,11 @@ impl<'a> Command<'a> {
     /// no key expires before the requested TTL has passed. Interpret the reply with [`Reply::vote`].
     #[must_use]
     pub fn extend(request: &Extend<'a>) -> Self {
-        let script = of(request.resources, &scripts::EXTEND_ONE, &scripts::EXTEND);
-        let arguments = [Some(text(request.token)), Some(ms(request.ttl)), None];
-        Self::eval(script, request.resources, arguments).or_of_reader(
+        let script = pick_script(request.resources, &scripts::EXTEND_ONE, &scripts::EXTEND);
+        let arguments = [Some(token_arg(request.token)), Some(millis_arg(request.ttl)), None];
+        Self::eval(script, request.resources, arguments).or_shared(
             request.shared,
-            &scripts::READ_ON,
+            &scripts::EXTEND_SHARED,
             READERS,
         )
     }
@@ -128,9 +146,9 @@ impl<'a> Command<'a> {
     /// replies 1 if the request's lock token held every key, and 0 otherwise.
     #[must_use]
     pub fn shorten(request: &Shorten<'a>) -> Self {
-        let arguments = [Some(text(request.token)), Some(ms(request.ttl)), None];
+        let arguments = [Some(token_arg(request.token)), Some(millis_arg(request.ttl)), None];
         let exclusive = Self::eval(&scripts::SHORTEN, request.resources, arguments);
-        exclusive.or_of_reader(request.shared, &scripts::SHORTEN_READER, READERS)
+        exclusive.or_shared(request.shared, &scripts::SHORTEN_SHARED, READERS)
     }
 
     /// Returns the command that releases a lock.
@@ -139,9 +157,9 @@ impl<'a> Command<'a> {
     /// server releases the keys that this lock token held.
     #[must_use]
     pub fn release(request: &Release<'a>) -> Self {
-        let script = of(request.resources, &scripts::RELEASE_ONE, &scripts::RELEASE);
-        let plain = Self::eval(script, request.resources, [Some(text(request.token)), None, None]);
-        plain.or_of_reader(request.shared, &scripts::READ_NO_MORE, READERS)
+        let script = pick_script(request.resources, &scripts::RELEASE_ONE, &scripts::RELEASE);
+        let exclusive = Self::eval(script, request.resources, [Some(token_arg(request.token)), None, None]);
+        exclusive.or_shared(request.shared, &scripts::RELEASE_SHARED, READERS)
     }
 
     /// Returns the command that transfers a lock from an old lock token to a new lock token.
@@ -150,9 +168,10 @@ impl<'a> Command<'a> {
     /// if any key held neither token. Interpret the reply with [`Reply::vote`].
     #[must_use]
     pub fn replace(request: &Replace<'a>) -> Self {
-        let arguments = [Some(text(request.new)), Some(ms(request.ttl)), Some(text(request.old))];
-        let plain = Self::eval(&scripts::REPLACE, request.resources, arguments);
-        plain.or_of_reader(request.shared, &scripts::READ_ON, READERS)
+        let arguments =
+            [Some(token_arg(request.new)), Some(millis_arg(request.ttl)), Some(token_arg(request.old))];
+        let exclusive = Self::eval(&scripts::REPLACE, request.resources, arguments);
+        exclusive.or_shared(request.shared, &scripts::EXTEND_SHARED, READERS)
     }
 
     /// Returns the command that acquires a lock and advances its fencing counters.
@@ -162,9 +181,9 @@ impl<'a> Command<'a> {
     /// [`Reply::fenced`].
     #[must_use]
     pub fn acquire_fenced(request: &AcquireFenced<'a>) -> Self {
-        let script = of(request.resources, &scripts::ACQUIRE_FENCED_ONE, &scripts::ACQUIRE_FENCED);
+        let script = pick_script(request.resources, &scripts::ACQUIRE_FENCED_ONE, &scripts::ACQUIRE_FENCED);
         let proposal = Argument::Number(request.proposal);
-        let arguments = [text(request.token), ms(request.ttl), proposal].map(Some);
+        let arguments = [token_arg(request.token), millis_arg(request.ttl), proposal].map(Some);
         Self::with_counters(script, request.resources, arguments, request.counter_ttl)
     }
 
@@ -174,9 +193,9 @@ impl<'a> Command<'a> {
     /// counters. Otherwise it replies 0. Interpret the reply with [`Reply::fenced`].
     #[must_use]
     pub fn raise(request: &Raise<'a>) -> Self {
-        let script = of(request.resources, &scripts::RAISE_ONE, &scripts::RAISE);
+        let script = pick_script(request.resources, &scripts::RAISE_ONE, &scripts::RAISE);
         let (fence, ttl) = (Argument::Number(request.fence.get()), request.ttl.unwrap_or(Duration::ZERO));
-        let arguments = [text(request.token), fence, ms(ttl)].map(Some);
+        let arguments = [token_arg(request.token), fence, millis_arg(ttl)].map(Some);
         Self::with_counters(script, request.resources, arguments, request.counter_ttl)
     }
 
@@ -187,10 +206,13 @@ impl<'a> Command<'a> {
     /// replies 1 in both cases.
     #[must_use]
     pub fn hold_back(request: &HoldBack<'a>) -> Self {
-        let owner = request.owner.map_or(word(""), text);
-        let eval =
-            Self::eval(&scripts::HOLD_BACK, request.resources, [Some(ms(request.ttl)), Some(owner), None]);
-        Self { beside: &[SideKind::Waits], ..eval }
+        let owner = request.owner.map_or(text_arg(""), token_arg);
+        let eval = Self::eval(
+            &scripts::HOLD_BACK,
+            request.resources,
+            [Some(millis_arg(request.ttl)), Some(owner), None],
+        );
+        Self { side_keys: &[SideKind::HoldBack], ..eval }
     }
 
     /// Returns the command that writes or removes a [`Note`], the text that describes a lock's holder.
@@ -201,10 +223,10 @@ impl<'a> Command<'a> {
     #[must_use]
     pub fn annotate(request: &Annotate<'a>) -> Self {
         let Annotate { token, shared, .. } = request;
-        let [value, prefix] = if *shared { [SHARED; 2] } else { [token.as_str(), token.prefix()] };
-        let arguments = [Some(word(value)), Some(word(prefix)), request.note.map(word)];
+        let [value, prefix] = if *shared { [SHARED_MARKER; 2] } else { [token.as_str(), token.prefix()] };
+        let arguments = [Some(text_arg(value)), Some(text_arg(prefix)), request.note.map(text_arg)];
         let eval = Self::eval(&scripts::ANNOTATE, request.resources, arguments);
-        Self { beside: &[SideKind::Note], ..eval }
+        Self { side_keys: &[SideKind::Note], ..eval }
     }
 
     /// Returns the command that reads the state of keys without changing them.
@@ -219,15 +241,15 @@ impl<'a> Command<'a> {
     /// Pass these elements to [`key_state`](super::key_state).
     #[must_use]
     pub fn inspect(request: &Inspect<'a>) -> Self {
-        let length = Argument::Number(Token::PREFIX_LEN as u64);
-        let (script, longest, beside) = if request.notes {
-            let longest = scripts::NOTE_MARK.len() + Token::PREFIX_LEN + 1 + Note::MAX_LEN;
-            (&scripts::INSPECT_WITH_NOTES, Some(Argument::Number(longest as u64)), &[SideKind::Note][..])
+        let prefix_len = Argument::Number(Token::PREFIX_LEN as u64);
+        let (script, max_note_len, side_keys) = if request.notes {
+            let max_note_len = scripts::NOTE_PREFIX.len() + Token::PREFIX_LEN + 1 + Note::MAX_LEN;
+            (&scripts::INSPECT_WITH_NOTES, Some(Argument::Number(max_note_len as u64)), &[SideKind::Note][..])
         } else {
             (&scripts::INSPECT, None, &[][..])
         };
-        let eval = Self::eval(script, request.resources, [Some(length), longest, None]);
-        Self { shape: Shape::Any, beside, ..eval }
+        let eval = Self::eval(script, request.resources, [Some(prefix_len), max_note_len, None]);
+        Self { shape: Shape::Any, side_keys, ..eval }
     }
 
     /// Returns the command that asks a server for its identity, role, uptime and settings.
@@ -240,36 +262,49 @@ impl<'a> Command<'a> {
     /// [`Node`](super::Node) sends this command and parses the reply for you.
     #[must_use]
     pub fn server_info(keys: &'a Resources) -> Self {
-        // No key of the script, as the user may have no permission for it.
+        // The note's key is passed in `ARGV` instead of `KEYS`. The Redis user may have no permission for
+        // that key, and the server would then reject the whole script.
         let note = keys.iter().next().map(|name| Argument::Side(SideKey::note(name)));
         Self { shape: Shape::Value, ..Self::eval(&scripts::SERVER_INFO, keys, [note, None, None]) }
     }
 
-    /// Replies with what the server reveals about itself. Some proxies close the connection at it, as it has
-    /// no key.
+    /// Returns a plain `INFO` command, which probes the server without a script. Some proxies close the
+    /// connection when they receive this command, because it has no key.
     pub(super) fn info() -> Self {
         Self { name: "INFO", shape: Shape::Value, ..Self::without_script(&NO_KEYS) }
     }
 
-    /// From now on, the server reports the next change of each key that is read over the connection.
-    pub(super) fn track() -> Self {
-        let rest = [Some(word("TRACKING")), Some(word("ON")), None, None, None];
-        Self { name: "CLIENT", rest, shape: Shape::Any, ..Self::without_script(&NO_KEYS) }
+    /// Returns `CLIENT TRACKING ON`. After this command, whenever the connection reads a key, the server
+    /// sends an invalidation message at that key's next change.
+    pub(super) fn enable_tracking() -> Self {
+        let trailing_args = [Some(text_arg("TRACKING")), Some(text_arg("ON")), None, None, None];
+        Self { name: "CLIENT", trailing_args, shape: Shape::Any, ..Self::without_script(&NO_KEYS) }
     }
 
-    /// For one key. Replies with what it holds.
+    /// Returns the `GET` command for `key`, which must contain exactly one resource.
     pub(super) fn get(key: &'a Resources) -> Self {
         Self { name: "GET", shape: Shape::Value, ..Self::without_script(key) }
     }
 
-    /// For one key. Replies with the value that the key had: nil, and it now holds the token; the token, and
-    /// it is as it was; or another, which it keeps.
+    /// Returns the `SET` command that acquires an exclusive lock on a single resource without a script.
+    ///
+    /// The server replies with the key's previous value. Nil means that the request has acquired the lock.
+    /// The request's own lock token means that the caller already held the lock, and any other value means
+    /// that another client holds it. In those two cases, the key is unchanged.
     pub(super) fn acquire_natively(request: &Acquire<'a>) -> Self {
-        let rest = [text(request.token), word("NX"), word("GET"), word("PX"), ms(request.ttl)].map(Some);
-        Self { name: "SET", rest, shape: Shape::Value, ..Self::without_script(request.resources) }
+        let trailing_args = [
+            token_arg(request.token),
+            text_arg("NX"),
+            text_arg("GET"),
+            text_arg("PX"),
+            millis_arg(request.ttl),
+        ]
+        .map(Some);
+        Self { name: "SET", trailing_args, shape: Shape::Value, ..Self::without_script(request.resources) }
     }
 
-    /// As [`Command::release`]; with a removal, by that, and for one key.
+    /// Returns the command that releases a lock, using the native command `removal`, or a script if `removal`
+    /// is `None`. A native command supports only an exclusive lock on a single resource.
     pub(super) fn release_by(request: &Release<'a>, removal: Option<Removal>) -> Self {
         match removal {
             Some(removal) => Self::remove(removal, request.resources, request.token.as_str()),
@@ -277,32 +312,40 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// For one key. As [`Command::release_by`], with a token that nobody has: whether the server has
-    /// the command, and the user may call it.
-    pub(super) fn probe(keys: &'a Resources, removal: Removal) -> Self {
-        Self::remove(removal, keys, NOBODY)
+    /// Returns a command that tests whether the server supports `removal` and allows the Redis user to call
+    /// it.
+    ///
+    /// The command deletes nothing, because it compares the key with a value that no client uses as a lock
+    /// token. `keys` must contain exactly one resource.
+    pub(super) fn probe_removal(keys: &'a Resources, removal: Removal) -> Self {
+        Self::remove(removal, keys, PROBE_VALUE)
     }
 
+    /// Returns the native command that deletes a single key if the key holds `token`.
     fn remove(removal: Removal, keys: &'a Resources, token: &'a str) -> Self {
         let token = Some(Argument::Text(token));
-        let rest = match removal {
+        let trailing_args = match removal {
             Removal::Delifeq => [token, None, None, None, None],
-            Removal::Delex => [Some(word("IFEQ")), token, None, None, None],
+            Removal::Delex => [Some(text_arg("IFEQ")), token, None, None, None],
         };
-        Self { name: removal.name(), rest, ..Self::without_script(keys) }
+        Self { name: removal.name(), trailing_args, ..Self::without_script(keys) }
     }
 
+    /// Returns an `EVAL` command that has no extra keys and expects a reply of 1 or 0.
     fn eval(script: &'static Script, keys: &'a Resources, arguments: [Option<Argument<'a>>; 3]) -> Self {
         let [first, second, third] = arguments;
-        let rest = [first, second, third, None, None];
-        Self { name: "EVAL", script: Some(script), rest, ..Self::without_script(keys) }
+        let trailing_args = [first, second, third, None, None];
+        Self { name: "EVAL", script: Some(script), trailing_args, ..Self::without_script(keys) }
     }
 
-    /// The request itself, or with the same arguments that of a reader.
-    fn or_of_reader(self, shared: bool, script: &'static Script, beside: &'static [SideKind]) -> Self {
-        if shared { Self { script: Some(script), beside, ..self } } else { self }
+    /// Switches to the shared-lock `script` and its `side_keys` if `shared` is true, keeping the other
+    /// arguments. Otherwise returns the command unchanged.
+    fn or_shared(self, shared: bool, script: &'static Script, side_keys: &'static [SideKind]) -> Self {
+        if shared { Self { script: Some(script), side_keys, ..self } } else { self }
     }
 
+    /// Returns an `EVAL` command for a fencing script. The counter keys follow the lock keys, and
+    /// `counter_ttl`, if there is one, follows the other arguments.
     fn with_counters(
         script: &'static Script,
         keys: &'a Resources,
@@ -310,22 +353,30 @@ impl<'a> Command<'a> {
         counter_ttl: Option<Duration>,
     ) -> Self {
         let [first, second, third] = arguments;
-        let rest = [first, second, third, counter_ttl.map(ms), None];
-        let beside = &[SideKind::Counter];
-        Self { rest, beside, shape: Shape::Fenced, ..Self::eval(script, keys, arguments) }
+        let trailing_args = [first, second, third, counter_ttl.map(millis_arg), None];
+        let side_keys = &[SideKind::Counter];
+        Self { trailing_args, side_keys, shape: Shape::Fenced, ..Self::eval(script, keys, arguments) }
     }
 
+    /// Returns a command with only its keys set. The other constructors use it to fill in default fields.
     fn without_script(keys: &'a Resources) -> Self {
-        Self { name: "", script: None, keys, beside: &[], rest: [None; MAX_REST], shape: Shape::Vote }
+        Self {
+            name: "",
+            script: None,
+            keys,
+            side_keys: &[],
+            trailing_args: [None; MAX_TRAILING_ARGS],
+            shape: Shape::Vote,
+        }
     }
 
-    /// The hash of its script.
+    /// Returns the SHA-1 hash of the command's script, or `None` for a native command.
     pub(super) fn hash(&self) -> Option<&'static str> {
         self.script.map(|script| script.hash)
     }
 
-    /// Puts the hash in place of the script, for a server that has it.
-    pub(super) fn name_by_hash(&mut self) {
+    /// Makes the command send its script's hash instead of the text. The server must already have the script.
+    pub(super) fn use_evalsha(&mut self) {
         self.name = "EVALSHA";
     }
 
@@ -365,20 +416,20 @@ impl<'a> Command<'a> {
             take(Argument::Number(self.number_of_keys() as u64));
         }
         self.keys.iter().for_each(|key| take(Argument::Text(key)));
-        for kind in self.beside {
+        for kind in self.side_keys {
             self.keys.iter().for_each(|key| take(Argument::Side(SideKey::new(key, *kind))));
         }
-        self.rest.iter().flatten().copied().for_each(take);
+        self.trailing_args.iter().flatten().copied().for_each(take);
     }
 
     /// Returns the number of [arguments](Self::arguments). The command's name is not counted.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.first_key() + self.number_of_keys() + self.rest.iter().flatten().count()
+        self.first_key() + self.number_of_keys() + self.trailing_args.iter().flatten().count()
     }
 
     fn number_of_keys(&self) -> usize {
-        self.keys.iter().len() * (1 + self.beside.len())
+        self.keys.iter().len() * (1 + self.side_keys.len())
     }
 
     /// Returns `true` if the command has no arguments.
@@ -401,7 +452,7 @@ impl<'a> Command<'a> {
     /// connection would be mismatched too.
     #[must_use]
     pub fn accepts(&self, reply: &Reply) -> bool {
-        self.shape.has(reply)
+        self.shape.accepts(reply)
     }
 }
 
@@ -425,28 +476,32 @@ impl fmt::Debug for Argument<'_> {
     }
 }
 
-/// The script for one key, which is short: the server hashes it, and parses it when it is new.
-fn of(keys: &Resources, one: &'static Script, several: &'static Script) -> &'static Script {
-    if keys.iter().len() == 1 { one } else { several }
+/// Returns the cheaper `single` script if there is exactly one key, and the `general` script otherwise.
+fn pick_script(keys: &Resources, single: &'static Script, general: &'static Script) -> &'static Script {
+    if keys.iter().len() == 1 { single } else { general }
 }
 
-fn text(token: &Token) -> Argument<'_> {
-    word(token.as_str())
+fn token_arg(token: &Token) -> Argument<'_> {
+    text_arg(token.as_str())
 }
 
-fn word(word: &str) -> Argument<'_> {
-    Argument::Text(word)
+fn text_arg(text: &str) -> Argument<'_> {
+    Argument::Text(text)
 }
 
-fn ms(ttl: Duration) -> Argument<'static> {
+/// Converts a TTL to an argument in whole milliseconds, rounding down.
+fn millis_arg(ttl: Duration) -> Argument<'static> {
     Argument::Number(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX))
 }
 
 static NO_KEYS: LazyLock<Resources> = LazyLock::new(|| iter::empty::<String>().collect());
-const MAX_REST: usize = 5;
+/// The largest number of arguments that any command has after its keys.
+const MAX_TRAILING_ARGS: usize = 5;
+/// The extra keys that a script needs to extend, shorten, transfer or release a shared lock.
 const READERS: &[SideKind] = &[SideKind::Readers];
-/// No client's value of a key.
-const NOBODY: &str = "redlock: whether this command is known and allowed";
+/// The value that `Command::probe_removal` sends in place of a lock token. No lock key holds this value, so
+/// the probe never deletes a key.
+const PROBE_VALUE: &str = "redlock: whether this command is known and allowed";
 
 #[cfg(test)]
 mod tests {
@@ -456,44 +511,52 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn words(command: Command<'_>) -> Vec<String> {
-        let words = command.arguments().map(|argument| match argument {
+    /// Returns the command's arguments as strings, and checks that `Command::len` matches their number.
+    fn argument_strings(command: Command<'_>) -> Vec<String> {
+        let strings = command.arguments().map(|argument| match argument {
             Argument::Text(text) => text.to_owned(),
             Argument::Side(key) => key.to_string(),
             Argument::Number(number) => number.to_string(),
         });
-        let words: Vec<_> = words.collect();
-        assert_eq!(words.len(), command.len());
-        words
+        let strings: Vec<_> = strings.collect();
+        assert_eq!(strings.len(), command.len());
+        strings
     }
 
     #[test]
-    fn a_command_has_its_arguments_in_the_servers_order() {
+    fn arguments_are_in_the_order_that_redis_expects() {
         let (resources, token) = ("a".into(), "0123456789".repeat(4).parse().unwrap());
         let acquire = Command::acquire_natively(&Acquire::new(&resources, &token, SECOND, SECOND));
         assert_eq!((acquire.name(), acquire.script(), acquire.first_key()), ("SET", None, 0));
-        assert_eq!(words(acquire), ["a", token.as_str(), "NX", "GET", "PX", "1000"]);
+        assert_eq!(argument_strings(acquire), ["a", token.as_str(), "NX", "GET", "PX", "1000"]);
 
         let release = Release::new(&resources, &token, SECOND);
         let removals = [Removal::Delifeq, Removal::Delex];
         let natively = removals.map(|removal| Command::release_by(&release, Some(removal)));
         assert_eq!(natively.map(|command| command.name()), ["DELIFEQ", "DELEX"]);
-        assert_eq!(natively.map(words), [vec!["a", token.as_str()], vec!["a", "IFEQ", token.as_str()]]);
-        let probes = removals.map(|removal| words(Command::probe(&resources, removal)));
+        assert_eq!(
+            natively.map(argument_strings),
+            [vec!["a", token.as_str()], vec!["a", "IFEQ", token.as_str()]]
+        );
+        let probes = removals.map(|removal| argument_strings(Command::probe_removal(&resources, removal)));
         assert!(probes.iter().flatten().all(|word| word != token.as_str()), "{probes:?}");
 
         let eval = Command::release(&release);
         assert_eq!((eval.name(), eval.first_key()), ("EVAL", 2));
-        assert_eq!(eval.script(), words(eval).first().map(String::as_str));
-        assert_eq!(words(eval)[1..], ["1", "a", token.as_str()]);
+        assert_eq!(eval.script(), argument_strings(eval).first().map(String::as_str));
+        assert_eq!(argument_strings(eval)[1..], ["1", "a", token.as_str()]);
         let mut by_hash = eval;
-        by_hash.name_by_hash();
+        by_hash.use_evalsha();
         assert_eq!((by_hash.name(), by_hash.script(), by_hash.first_key()), ("EVALSHA", None, 2));
-        assert_eq!((words(by_hash)[0].len(), &words(by_hash)[1..]), (40, &words(eval)[1..]));
+        assert_eq!(
+            (argument_strings(by_hash)[0].len(), &argument_strings(by_hash)[1..]),
+            (40, &argument_strings(eval)[1..])
+        );
     }
 
+    /// The test also checks that the counters' TTL is omitted if the counters never expire.
     #[test]
-    fn the_counters_follow_the_keys_and_a_lifetime_without_end_is_left_out() {
+    fn fenced_commands_list_counter_keys_after_lock_keys() {
         let token: Token = "0123456789".repeat(4).parse().unwrap();
         let (one, two, fence) = ("a".into(), ["a", "{b}"].into(), NonZeroU64::new(7).unwrap());
         let fenced = |resources, counter_ttl| {
@@ -503,32 +566,36 @@ mod tests {
         let (ttl, counters) = ("1000", ["{a}:fence", "{b}.fence"]);
         let forever = fenced(&one, None);
         assert_eq!(forever.first_key(), 2);
-        assert_eq!(words(forever)[1..], ["2", "a", counters[0], token.as_str(), ttl, "5"]);
-        let limited = words(fenced(&two, Some(3 * SECOND)));
+        assert_eq!(argument_strings(forever)[1..], ["2", "a", counters[0], token.as_str(), ttl, "5"]);
+        let limited = argument_strings(fenced(&two, Some(3 * SECOND)));
         assert_eq!(
             limited[1..],
             ["4", "a", "{b}", counters[0], counters[1], token.as_str(), ttl, "5", "3000"]
         );
 
         let raise = Raise::new(&one, &token, fence, Some(SECOND), SECOND);
-        assert_eq!(words(Command::raise(&raise))[2..], ["a", counters[0], token.as_str(), "7", "0", "1000"]);
+        assert_eq!(
+            argument_strings(Command::raise(&raise))[2..],
+            ["a", counters[0], token.as_str(), "7", "0", "1000"]
+        );
         let raise = Raise::extending(Extend::new(&two, &token, SECOND, SECOND), fence, None);
-        assert_eq!(words(Command::raise(&raise))[6..], [token.as_str(), "7", ttl]);
+        assert_eq!(argument_strings(Command::raise(&raise))[6..], [token.as_str(), "7", ttl]);
     }
 
+    /// The test also checks that the note's text is the last argument, and is omitted to remove the note.
     #[test]
-    fn the_notes_keys_follow_the_keys_and_the_text_is_the_last_argument() {
+    fn note_commands_list_note_keys_after_lock_keys() {
         let token: Token = "0123456789".repeat(4).parse().unwrap();
         let two = ["a", "{b}c"].into();
-        let annotate = |note| words(Command::annotate(&Annotate::new(&two, &token, note, SECOND)));
+        let annotate = |note| argument_strings(Command::annotate(&Annotate::new(&two, &token, note, SECOND)));
         let keys = ["4", "a", "{b}c", "{a}:note", "{b}c.note"];
         assert_eq!(annotate(Some("who"))[1..6], keys);
         assert_eq!(annotate(Some("who"))[6..], [token.as_str(), "01234567", "who"]);
         assert_eq!(annotate(None)[6..], [token.as_str(), "01234567"]);
 
         let inspect = Inspect::new(&two, SECOND);
-        assert_eq!(words(Command::inspect(&inspect))[1..], ["2", "a", "{b}c", "8"]);
-        let with_notes = words(Command::inspect(&inspect.with_notes()));
+        assert_eq!(argument_strings(Command::inspect(&inspect))[1..], ["2", "a", "{b}c", "8"]);
+        let with_notes = argument_strings(Command::inspect(&inspect.with_notes()));
         assert_eq!(
             (&with_notes[1..6], &with_notes[6..]),
             (&keys.map(String::from)[..], &["8", "270"].map(String::from)[..])
@@ -536,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_replies_of_a_command_are_accepted() {
+    fn commands_accept_only_replies_of_the_expected_type() {
         let (resources, token) = ("a".into(), "0".repeat(40).parse().unwrap());
         let acquire = Acquire::new(&resources, &token, SECOND, SECOND);
         let release = Release::new(&resources, &token, SECOND);
@@ -553,13 +620,16 @@ mod tests {
         let accepted = |command: Command<'_>| {
             replies.iter().map(|reply| u8::from(command.accepts(reply))).collect::<Vec<_>>()
         };
-        let done = [1, 1, 0, 0, 0, 0, 0, 0];
-        assert_eq!(accepted(Command::acquire(&acquire)), done);
-        assert_eq!(accepted(Command::release(&release)), done);
-        assert_eq!(accepted(Command::release_by(&release, Some(Removal::Delex))), done);
+        let only_one_and_zero = [1, 1, 0, 0, 0, 0, 0, 0];
+        assert_eq!(accepted(Command::acquire(&acquire)), only_one_and_zero);
+        assert_eq!(accepted(Command::release(&release)), only_one_and_zero);
+        assert_eq!(accepted(Command::release_by(&release, Some(Removal::Delex))), only_one_and_zero);
         assert_eq!(accepted(Command::acquire_natively(&acquire)), [0, 0, 0, 0, 0, 1, 1, 0]);
         assert_eq!(accepted(Command::inspect(&Inspect::new(&resources, SECOND))), [1; 8]);
-        assert_eq!(accepted(Command::annotate(&Annotate::new(&resources, &token, None, SECOND))), done);
+        assert_eq!(
+            accepted(Command::annotate(&Annotate::new(&resources, &token, None, SECOND))),
+            only_one_and_zero
+        );
         let fenced = [1, 1, 1, 1, 0, 0, 0, 0];
         assert_eq!(accepted(Command::acquire_fenced(&AcquireFenced::new(acquire, 0, None))), fenced);
         let raise = Raise::new(&resources, &token, NonZeroU64::MIN, None, SECOND);
@@ -567,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    fn a_printed_command_has_no_token() {
+    fn command_debug_output_hides_the_lock_token() {
         let (resources, token) = ("a".into(), "0123456789".repeat(4).parse().unwrap());
         let release = Release::new(&resources, &token, SECOND);
         for command in [Command::release(&release), Command::release_by(&release, Some(Removal::Delifeq))] {

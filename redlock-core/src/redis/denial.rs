@@ -1,46 +1,58 @@
-//! Commands that a server refuses as such.
+//! Recognizes errors that mean that a command is unavailable on a server.
+//!
+//! A command is *denied* if the server does not support it, or if the Redis user may not call it. The server
+//! has not executed a denied command, so the client can safely switch to an alternative, such as `SET`
+//! instead of a script. This module also builds the errors that report a denial to the caller.
 
 use crate::backend::{BackendError, BackendErrorKind};
 
-/// Whether the server does not know a command, or not in this form, or the user may not call it. Nothing was
-/// executed then. The user may also have no permission for a key, for a command inside of a script, or for
-/// one that sets up the connection.
+/// Returns `true` if `error` means that the command `name` is unavailable, and so was not executed. Either
+/// the server does not support the command or its options, or the Redis user may not call it.
+///
+/// A `NOPERM` error counts only if it names this command. The same code is also used when the user may not
+/// access a key, or may not call a command inside a script or during connection setup.
 pub(super) fn is_denied(name: &str, error: &BackendError) -> bool {
     let text = error.message().to_ascii_lowercase();
     let no_permission =
         text.starts_with("noperm") && text.contains(&format!("'{}'", name.to_ascii_lowercase()));
     error.kind() == BackendErrorKind::Rejected
-        && (no_permission || DENIALS.iter().any(|words| text.contains(words)))
+        && (no_permission || UNSUPPORTED_COMMAND_TEXTS.iter().any(|phrase| text.contains(phrase)))
 }
 
-/// Whether the server takes no script by this hash: it has lost it, or denies the command.
+/// Returns `true` if `EVALSHA` failed because the script is no longer cached, or because `EVALSHA` itself is
+/// denied.
 pub(super) fn is_hash_denied(error: &BackendError) -> bool {
     error.message().starts_with("NOSCRIPT") || is_denied("EVALSHA", error)
 }
 
-/// The error for a request of which another form will be served.
-pub(super) fn not_executed(error: &BackendError) -> BackendError {
+/// Converts a denial into a transient error, for when the next request will use a different command and can
+/// therefore succeed.
+pub(super) fn retryable_denial(error: &BackendError) -> BackendError {
     let message =
         format!("{} (not executed; the next request will use a different command)", error.message());
     BackendError::new(BackendErrorKind::Transient, message)
 }
 
-/// The error for a request that a Sentinel has denied, in the server's words and without [`HINT`].
-pub(super) fn of_sentinel(error: &BackendError) -> BackendError {
-    let words = error.message().split(" (").next().unwrap_or_default();
-    BackendError::new(BackendErrorKind::Rejected, format!("{words} ({SENTINEL})"))
+/// Returns the error for a request that was sent to a Sentinel by mistake. The error keeps the server's
+/// message, but replaces any [`REQUIRED_COMMANDS_HINT`] with advice on how to connect to the master.
+pub(super) fn sentinel_error(error: &BackendError) -> BackendError {
+    let server_message = error.message().split(" (").next().unwrap_or_default();
+    BackendError::new(BackendErrorKind::Rejected, format!("{server_message} ({SENTINEL_HINT})"))
 }
 
-/// The error for a request of which every form is denied.
-pub(super) fn in_every_form(error: &BackendError) -> BackendError {
-    BackendError::new(BackendErrorKind::Rejected, format!("{} ({HINT})", error.message()))
+/// Returns the permanent error for a request that has no alternative command left to try. The message lists
+/// the commands that a lock needs.
+pub(super) fn all_commands_denied(error: &BackendError) -> BackendError {
+    BackendError::new(BackendErrorKind::Rejected, format!("{} ({REQUIRED_COMMANDS_HINT})", error.message()))
 }
 
-const HINT: &str =
+const REQUIRED_COMMANDS_HINT: &str =
     "a lock needs EVAL; without it, single-resource locks need SET and either DELIFEQ or DELEX";
-const SENTINEL: &str =
+const SENTINEL_HINT: &str =
     "this is a Sentinel: use its master's address, or connect with `open_sentinel` or `redis-sentinel://`";
-const DENIALS: [&str; 4] =
+/// Lowercase fragments of the error messages with which a server refuses a command or an option that it does
+/// not support.
+const UNSUPPORTED_COMMAND_TEXTS: [&str; 4] =
     ["unknown command", "syntax error", "wrong number of arguments", "could not find scripting engine"];
 
 #[cfg(test)]
@@ -49,7 +61,7 @@ mod tests {
     use crate::redis::classify;
 
     #[test]
-    fn a_command_is_denied_by_its_name_and_not_for_a_key_or_another_command() {
+    fn denial_is_recognized_only_if_the_command_itself_is_unavailable() {
         for (line, expected) in [
             ("NOPERM User x has no permissions to run the 'eval' command", true),
             ("NOPERM User x has no permissions to run the 'evalsha' command", false),

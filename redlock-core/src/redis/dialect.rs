@@ -1,10 +1,14 @@
-//! Locks of one resource for users who may not run scripts.
+//! Falls back to native commands if the Redis user may not run Lua scripts.
+//!
+//! An exclusive lock on one key can also be acquired with `SET`, and released with `DELIFEQ` or `DELEX`. A
+//! [`Dialect`] starts with scripts, and switches when the server denies them. It switches only after it has
+//! found a release command that works, so that it never acquires a lock that it cannot release.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{
     command::{Command, Removal},
-    denial::{in_every_form, is_denied, not_executed},
+    denial::{all_commands_denied, is_denied, retryable_denial},
     reply::Reply,
 };
 use crate::{
@@ -15,9 +19,9 @@ use crate::{
 
 /// Chooses between Lua scripts and native commands for acquiring and releasing locks on one server.
 ///
-/// Each [`Node`](super::Node) has a `Dialect`, so you do not need to create one. It uses scripts by default. If the Redis user may not run
-/// scripts, it falls back to native commands. The fallback supports only exclusive locks on a single
-/// resource, and the server must support both of these:
+/// Each [`Node`](super::Node) has a `Dialect`, so you do not need to create one. It uses scripts by default.
+/// If the Redis user may not run scripts, it falls back to native commands. The fallback supports only
+/// exclusive locks on a single resource, and the server must support both of these:
 ///
 /// * `SET` with `NX`, `GET` and `PX`, which requires Redis 7.0 or any version of Valkey.
 /// * `DELIFEQ` (Valkey 9.0 or newer) or `DELEX` (Redis 8.4 or newer, Valkey 9.2 or newer).
@@ -30,8 +34,10 @@ use crate::{
 /// lock token, and that lock token is never used again.
 #[derive(Debug, Default)]
 pub struct Dialect {
+    /// Whether the fallback to native commands is disabled.
     only_scripts: bool,
-    /// How a user releases who may not run scripts.
+    /// The native command that releases a lock, if the dialect has fallen back to native commands. `None`
+    /// means that the dialect uses scripts.
     removal: Mutex<Option<Removal>>,
 }
 
@@ -51,9 +57,10 @@ impl Dialect {
         Self { only_scripts: true, ..Self::default() }
     }
 
-    /// Sends an acquire request as a script, or as a native command if the user may not run scripts.
+    /// Sends an acquire request as a script, or as a native command if the Redis user may not run scripts.
     ///
-    /// If the server denies the command, the request fails, and the next request uses the other form.
+    /// If the server denies the command, this request fails. The next request switches from the script to
+    /// `SET`, or from `SET` back to the script.
     pub(super) async fn send_acquire<'a, F>(
         &self,
         request: &Acquire<'a>,
@@ -74,7 +81,7 @@ impl Dialect {
         let name = command.name();
         let denial = match send(command).await {
             Ok(reply) if is_native => {
-                return Ok(reply.acquired_natively(request.token)?.naming(request.names_holder));
+                return Ok(reply.acquired_natively(request.token)?.with_holder_if(request.names_holder));
             }
             Ok(reply) => return reply.acquired(),
             Err(error) if may_be_native && is_denied(name, &error) => error,
@@ -83,10 +90,12 @@ impl Dialect {
         // Switch to native commands only if the user may also release a lock without a script.
         let removal = if is_native { None } else { box_cold(find_removal(request.resources, &send)).await? };
         *self.removal() = removal;
-        Err(if removal.is_some() { not_executed(&denial) } else { in_every_form(&denial) })
+        Err(if removal.is_some() { retryable_denial(&denial) } else { all_commands_denied(&denial) })
     }
 
-    /// Sends a release request in the form that worked last. If the server denies it, tries the other forms.
+    /// Sends a release request with the command that worked last. If the server denies that command, tries
+    /// the alternatives (the script, `DELIFEQ` and `DELEX`), and remembers the first command that is
+    /// accepted.
     pub(super) async fn send_release<'a, F>(
         &self,
         request: &Release<'a>,
@@ -96,15 +105,15 @@ impl Dialect {
         F: Future<Output = Result<Reply, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
-        let known = self.removal().filter(|_| may_be_native);
+        let last_removal = self.removal().filter(|_| may_be_native);
         let is_denied =
             |removal: Option<Removal>, error: &_| is_denied(removal.map_or("EVAL", Removal::name), error);
-        let denial = match send(Command::release_by(request, known)).await {
-            Err(error) if may_be_native && is_denied(known, &error) => error,
+        let denial = match send(Command::release_by(request, last_removal)).await {
+            Err(error) if may_be_native && is_denied(last_removal, &error) => error,
             reply => return reply?.released(),
         };
         for removal in
-            [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != known)
+            [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != last_removal)
         {
             match box_cold(send(Command::release_by(request, removal))).await {
                 Err(error) if is_denied(removal, &error) => {}
@@ -115,9 +124,11 @@ impl Dialect {
                 }
             }
         }
-        Err(in_every_form(&denial))
+        Err(all_commands_denied(&denial))
     }
 
+    /// Returns `true` if native commands could handle this lock. They support only an exclusive lock on a
+    /// single key.
     fn may_be_native(&self, resources: &Resources, shared: bool) -> bool {
         !self.only_scripts && !shared && resources.iter().len() == 1
     }
@@ -127,7 +138,8 @@ impl Dialect {
     }
 }
 
-/// Finds the native removal for a user who may not run scripts.
+/// Returns the native release command that the server accepts from this Redis user, or `None` if both
+/// commands are denied. Each command is tried with a lock token that no client holds, so no key is removed.
 async fn find_removal<'a, F>(
     keys: &'a Resources,
     send: impl Fn(Command<'a>) -> F + Send + Sync,
@@ -136,7 +148,7 @@ where
     F: Future<Output = Result<Reply, BackendError>> + Send,
 {
     for removal in [Removal::Delifeq, Removal::Delex] {
-        match send(Command::probe(keys, removal)).await.and_then(|reply| reply.released()) {
+        match send(Command::probe_removal(keys, removal)).await.and_then(|reply| reply.released()) {
             Ok(_) => return Ok(Some(removal)),
             Err(error) if is_denied(removal.name(), &error) => {}
             Err(error) => return Err(error),
@@ -158,19 +170,20 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// A server with one key, and a user who may call some commands.
+    /// A fake server that stores a single key, accepts only the `allowed` commands, and logs the name of
+    /// every command that it receives.
     #[derive(Default)]
-    struct Server {
-        may: BTreeSet<&'static str>,
+    struct FakeServer {
+        allowed: BTreeSet<&'static str>,
         key: Option<String>,
         log: Vec<&'static str>,
     }
 
-    impl Server {
+    impl FakeServer {
         fn run(&mut self, command: Command<'_>) -> Result<Reply, BackendError> {
             let name = command.name();
             self.log.push(name);
-            if !self.may.contains(name) {
+            if !self.allowed.contains(name) {
                 return Err(classify(&format!("NOPERM User x may not run the '{name}' command")).into());
             }
             let token = command.arguments().find_map(|argument| match argument {
@@ -192,24 +205,26 @@ mod tests {
         }
     }
 
+    /// A `Dialect` that is connected to a `FakeServer`.
     #[derive(Default)]
-    struct Node {
+    struct FakeNode {
         dialect: Dialect,
-        server: Mutex<Server>,
+        server: Mutex<FakeServer>,
     }
 
-    impl Node {
-        fn of(may: &[&'static str]) -> Self {
+    impl FakeNode {
+        fn allowing(allowed: &[&'static str]) -> Self {
             let node = Self::default();
-            node.allow(may);
+            node.allow(allowed);
             node
         }
 
-        fn allow(&self, may: &[&'static str]) {
-            self.server.lock().unwrap().may = may.iter().copied().collect();
+        fn allow(&self, allowed: &[&'static str]) {
+            self.server.lock().unwrap().allowed = allowed.iter().copied().collect();
         }
 
-        /// What came of it, and the commands that it took.
+        /// Tries to acquire the lock with a lock token made of `digit`. Returns whether the lock was granted,
+        /// and the names of the commands that were sent.
         async fn acquire(&self, digit: char) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
             let (resources, token) = ("a".into(), token(digit));
             let request = Acquire::new(&resources, &token, SECOND, SECOND);
@@ -217,6 +232,8 @@ mod tests {
             self.with_log(acquired.map(|reply| reply == AcquireReply::Granted))
         }
 
+        /// Tries to release the lock with a lock token made of `digit`. Returns whether the key was removed,
+        /// and the names of the commands that were sent.
         async fn release(&self, digit: char) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
             let (resources, token) = ("a".into(), token(digit));
             let request = Release::new(&resources, &token, SECOND);
@@ -242,8 +259,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn scripts_acquire_and_release_where_the_user_may_run_them() {
-        let node = Node::of(&["EVAL", "SET", "DELIFEQ", "DELEX"]);
+    async fn scripts_are_used_when_the_user_may_run_them() {
+        let node = FakeNode::allowing(&["EVAL", "SET", "DELIFEQ", "DELEX"]);
         for _ in 0..2 {
             assert_eq!(node.acquire('1').await, (Ok(true), vec!["EVAL"]));
             assert_eq!(node.acquire('2').await, (Ok(false), vec!["EVAL"]));
@@ -253,15 +270,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_user_without_scripts_locks_by_native_commands_from_the_second_request_on() {
-        for (removal, looks) in [("DELIFEQ", 2), ("DELEX", 3)] {
-            let node = Node::of(&["SET", removal]);
-            let looks = &["EVAL", "DELIFEQ", "DELEX"][..looks];
-            assert_eq!(node.acquire('1').await, (Err(Transient), looks.to_vec()));
+    async fn denied_script_makes_the_next_acquire_use_native_commands() {
+        for (removal, command_count) in [("DELIFEQ", 2), ("DELEX", 3)] {
+            let node = FakeNode::allowing(&["SET", removal]);
+            let commands = &["EVAL", "DELIFEQ", "DELEX"][..command_count];
+            assert_eq!(node.acquire('1').await, (Err(Transient), commands.to_vec()));
             assert_eq!(node.acquire('1').await, (Ok(true), vec!["SET"]));
             assert_eq!(node.acquire('2').await, (Ok(false), vec!["SET"]));
             assert_eq!(node.release('1').await, (Ok(true), vec![removal]));
-            // The user may run scripts from now on.
+            // Allow scripts and deny the native commands. The dialect must switch back after one failed
+            // request.
             node.allow(&["EVAL"]);
             assert_eq!(node.acquire('1').await, (Err(Rejected), vec!["SET"]));
             assert_eq!(node.acquire('1').await, (Ok(true), vec!["EVAL"]));
@@ -270,8 +288,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_release_is_sent_in_each_form_until_one_is_served() {
-        let node = Node::of(&["SET", "DELEX"]);
+    async fn release_tries_each_command_until_one_is_accepted() {
+        let node = FakeNode::allowing(&["SET", "DELEX"]);
         assert_eq!(node.release('1').await, (Ok(false), vec!["EVAL", "DELIFEQ", "DELEX"]));
         assert_eq!(node.release('1').await, (Ok(false), vec!["DELEX"]));
         node.allow(&["EVAL"]);
@@ -282,8 +300,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_lock_is_acquired_that_the_user_could_not_release() {
-        let node = Node::of(&["SET"]);
+    async fn acquire_is_rejected_if_no_release_command_is_allowed() {
+        let node = FakeNode::allowing(&["SET"]);
         assert_eq!(node.acquire('1').await, (Err(Rejected), vec!["EVAL", "DELIFEQ", "DELEX"]));
         assert_eq!(node.server.lock().unwrap().key, None);
     }

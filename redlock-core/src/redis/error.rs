@@ -1,4 +1,8 @@
-//! The errors of Redis, Valkey and the proxies in front of them.
+//! Classifies the error replies of Redis, Valkey and the proxies in front of them.
+//!
+//! For each error, a backend needs to know whether the request may have taken effect, whether a retry can
+//! help, and whether to reconnect. [`classify`] decides this by looking up the error's code or text in the
+//! tables at the end of this file. The module also recognizes TLS certificate errors.
 
 use crate::{
     backend::{BackendError, BackendErrorKind},
@@ -62,11 +66,11 @@ impl From<ServerError> for BackendError {
 #[must_use]
 pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendError {
     let code = error.message().split(' ').next().unwrap_or_default();
-    if !OF_CLUSTERS.contains(&code) {
+    if !CLUSTER_CODES.contains(&code) {
         return error;
     }
     let message = if code == "CROSSSLOT" {
-        format!("{} ({HASH_TAG})", error.message())
+        format!("{} ({HASH_TAG_HINT})", error.message())
     } else {
         format!(
             "{} (this server is part of a Cluster, which must be opened as one node: {how_to_open_it})",
@@ -100,29 +104,31 @@ pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendErr
 pub fn classify(line: &str) -> ServerError {
     let (code, text) = line.trim_start().split_once(' ').unwrap_or((line.trim(), ""));
     let in_script = code == "ERR" && text.starts_with("Error running script");
-    let has = |known: &[&str]| {
-        // For an error inside of a script, Redis 6.2 replies ERR, with the error's own code in the text.
+    let has_code = |known: &[&str]| {
+        // Redis 6.2 reports an error inside a script with the code `ERR`, and puts the original code in the
+        // text. For such errors, search the text too.
         known.contains(&code)
             || in_script
                 && text
                     .split(|letter: char| !letter.is_ascii_alphanumeric())
                     .any(|word| known.contains(&word))
     };
-    let says = |known: &[&str]| {
+    let has_text = |known: &[&str]| {
         let text = text.to_ascii_lowercase();
-        // Redis 6.2 has no code before an error that a script has caught and returns.
+        // In Redis 6.2, an error that a script catches and returns starts with `@user_script:` instead of a
+        // code.
         (code == "ERR" || code == "@user_script:") && known.iter().any(|words| text.contains(words))
     };
-    let (kind, connection) = if has(&WRONG_SERVER) || has(&CLOSING) || says(&CLOSING_TEXTS) {
+    let (kind, connection) = if has_code(&WRONG_SERVER) || has_code(&CLOSING) || has_text(&CLOSING_TEXTS) {
         (BackendErrorKind::Transient, Connection::Replace)
-    } else if has(&TRANSIENT) {
+    } else if has_code(&TRANSIENT) {
         (BackendErrorKind::Transient, Connection::Keep)
-    } else if has(&PERMANENT) || says(&PERMANENT_TEXTS) {
+    } else if has_code(&PERMANENT) || has_text(&PERMANENT_TEXTS) {
         (BackendErrorKind::Rejected, Connection::Keep)
     } else {
         (BackendErrorKind::Indeterminate, Connection::Replace)
     };
-    ServerError { kind, connection, message: one_line(line) }
+    ServerError { kind, connection, message: display_message(line) }
 }
 
 /// Classifies an error reply that arrives while a connection is being set up.
@@ -142,11 +148,11 @@ pub fn classify(line: &str) -> ServerError {
 /// ```
 #[must_use]
 pub fn classify_setup(line: &str) -> ServerError {
-    let mut said = classify(line);
-    if said.kind == BackendErrorKind::Indeterminate {
-        said.kind = BackendErrorKind::Transient;
+    let mut error = classify(line);
+    if error.kind == BackendErrorKind::Indeterminate {
+        error.kind = BackendErrorKind::Transient;
     }
-    said
+    error
 }
 
 /// Returns `true` if `text` is a rustls error that says that the client or the server refused a certificate.
@@ -164,11 +170,11 @@ pub fn classify_setup(line: &str) -> ServerError {
 /// ```
 #[must_use]
 pub fn refuses_certificate(text: &str) -> bool {
-    let has = |text: &str, words: &[&str]| words.iter().any(|word| text.contains(word));
+    let contains_any = |text: &str, words: &[&str]| words.iter().any(|word| text.contains(word));
     let mut alerts = ["received fatal alert: ", "AlertReceived("].into_iter();
-    has(text, &["invalid peer certificate", "InvalidCertificate("])
+    contains_any(text, &["invalid peer certificate", "InvalidCertificate("])
         || alerts.find_map(|start| text.split_once(start)).is_some_and(|(_, alert)| {
-            has(alert, &["ertificate", "UnknownCA", "AccessDenied", "DecryptError"])
+            contains_any(alert, &["ertificate", "UnknownCA", "AccessDenied", "DecryptError"])
         })
 }
 
@@ -199,36 +205,46 @@ pub fn certificate_remedy(text: &str) -> Option<&'static str> {
     }
 }
 
-fn one_line(line: &str) -> String {
-    let line = of_command(line);
-    // Servers repeat a command that they do not know. Of ours, that would be the beginning of a script.
+/// Turns a server's error reply into a message for users: one printable line of bounded length.
+fn display_message(line: &str) -> String {
+    let line = strip_script_prefix(line);
+    // An "unknown command" error quotes the first arguments of the command. Remove them, because they would
+    // only show the beginning of a Lua script.
     let line = in_one_line(line.split(", with args beginning with").next().unwrap_or_default());
     if line.is_empty() {
         "the server sent an empty error message".to_owned()
     } else {
-        line.chars().take(MAX_MESSAGE).collect()
+        line.chars().take(MAX_MESSAGE_CHARS).collect()
     }
 }
 
-/// The error of the command in a script, without what Redis 6.2 puts before it.
-fn of_command(line: &str) -> &str {
+/// Removes the prefix that Redis 6.2 adds to an error inside a script ("ERR Error running script", the
+/// script's name and a line number). Returns other errors unchanged.
+fn strip_script_prefix(line: &str) -> &str {
     let in_script =
         line.strip_prefix("ERR Error running script").and_then(|text| text.rsplit_once("@user_script"));
-    let number = |letter: char| letter.is_ascii_digit() || ": -".contains(letter);
-    in_script.map_or(line, |(_, text)| text.trim_start_matches(number))
+    let is_line_number_char = |letter: char| letter.is_ascii_digit() || ": -".contains(letter);
+    in_script.map_or(line, |(_, text)| text.trim_start_matches(is_line_number_char))
 }
 
-const MAX_MESSAGE: usize = 256;
-const HASH_TAG: &str =
+/// The number of characters after which a server's error message is truncated.
+const MAX_MESSAGE_CHARS: usize = 256;
+/// The advice that is added to a `CROSSSLOT` error.
+const HASH_TAG_HINT: &str =
     "give all names in a lock the same hash tag, as in {deploy}:shop and {deploy}:database";
-/// Codes that only servers of a Cluster have.
-const OF_CLUSTERS: [&str; 3] = ["MOVED", "ASK", "CROSSSLOT"];
-/// Codes of servers that are not, or no longer, the right ones. They have written nothing.
+/// The error codes that show that the server is part of a Redis Cluster.
+const CLUSTER_CODES: [&str; 3] = ["MOVED", "ASK", "CROSSSLOT"];
+/// The error codes that mean that the connection leads to the wrong server, such as a primary that has become
+/// a replica. The server has written nothing.
 const WRONG_SERVER: [&str; 4] = ["READONLY", "MASTERDOWN", "FAILOVER", "STALE"];
-/// Errors of servers that close a connection, because they refuse all of its kind now.
+/// The error codes that a server sends before it closes a connection that it does not accept. `DENIED` comes
+/// from protected mode.
 const CLOSING: [&str; 1] = ["DENIED"];
+/// Lowercase fragments of the `ERR` messages that a server sends before it closes a connection that it does
+/// not accept.
 const CLOSING_TEXTS: [&str; 1] = ["max number of clients"];
-/// Codes of servers that cannot serve the request now, and have written nothing.
+/// The error codes that mean that the server temporarily cannot serve the request. The server has written
+/// nothing.
 const TRANSIENT: [&str; 13] = [
     "LOADING",
     "CLUSTERDOWN",
@@ -244,13 +260,17 @@ const TRANSIENT: [&str; 13] = [
     "UNKILLABLE",
     "NOSCRIPT",
 ];
-/// Codes of errors that last until the configuration or the request changes.
+/// The codes of errors that persist until the configuration or the request changes.
 ///
-/// `FENCE` is that of our scripts: what is stored at a counter's key is none, or no number is left. They have
-/// written nothing.
+/// `FENCE` comes from this library's scripts. It means that a fencing counter's key holds something other
+/// than a counter, or that the counter has reached its maximum. In both cases, the script has written
+/// nothing.
 const PERMANENT: [&str; 7] = ["NOAUTH", "WRONGPASS", "NOPERM", "CROSSSLOT", "WRONGTYPE", "NOPROTO", "FENCE"];
+/// Lowercase fragments of the `ERR` messages that persist until the configuration or the request changes.
+/// These errors have no code of their own.
 const PERMANENT_TEXTS: [&str; 17] = [
-    // Before a login, a server reads only short commands.
+    // A server accepts only short commands from a client that has not authenticated, so a script causes this
+    // error instead of `NOAUTH`.
     "protocol error: unauthenticated",
     "unknown command",
     "syntax error",
@@ -264,13 +284,14 @@ const PERMANENT_TEXTS: [&str; 17] = [
     "user executing the script",
     "acl failure in script",
     "cluster support disabled",
-    // Valkey without its module for Lua.
+    // Valkey sends this error if its Lua module is not loaded.
     "could not find scripting engine",
-    // A Cluster has one database.
+    // A Cluster has only database 0, so it refuses `SELECT` with any other number.
     "not allowed in cluster mode",
-    // `DELEX` has no code for a key of another type.
+    // `DELEX` sends this error instead of `WRONGTYPE` if the key is not a string.
     "key should be of string type",
-    // A server of Redis 6.2 that replicates scripts, not their effects (`lua-replicate-commands no`).
+    // Redis 6.2 sends this error if it replicates whole scripts instead of their effects
+    // (`lua-replicate-commands no`), and a script writes after calling a command such as `TIME`.
     "write commands not allowed after non deterministic commands",
 ];
 
@@ -279,13 +300,13 @@ mod tests {
     use super::*;
     use BackendErrorKind::{Indeterminate, Rejected, Transient};
 
-    fn meaning(line: &str) -> (BackendErrorKind, Connection) {
+    fn classification(line: &str) -> (BackendErrorKind, Connection) {
         let error = classify(line);
         (error.kind, error.connection)
     }
 
     #[test]
-    fn every_code_and_text_has_its_kind_outside_and_inside_of_scripts() {
+    fn known_errors_are_classified_the_same_inside_and_outside_scripts() {
         let codes = [
             (&WRONG_SERVER[..], (Transient, Connection::Replace)),
             (&CLOSING[..], (Transient, Connection::Replace)),
@@ -295,23 +316,27 @@ mod tests {
         for (code, expected) in
             codes.into_iter().flat_map(|(codes, to)| codes.iter().map(move |code| (code, to)))
         {
-            assert_eq!(meaning(code), expected, "{code}");
-            assert_eq!(meaning(&format!("{code} some text")), expected, "{code}");
+            assert_eq!(classification(code), expected, "{code}");
+            assert_eq!(classification(&format!("{code} some text")), expected, "{code}");
             let old = format!("ERR Error running script (call to f_1b): @user_script:6: -{code} some text");
-            assert_eq!(meaning(&old), expected, "{old}");
+            assert_eq!(classification(&old), expected, "{old}");
         }
         for text in CLOSING_TEXTS {
-            assert_eq!(meaning(&format!("ERR {text} reached")), (Transient, Connection::Replace), "{text}");
+            assert_eq!(
+                classification(&format!("ERR {text} reached")),
+                (Transient, Connection::Replace),
+                "{text}"
+            );
         }
         for text in PERMANENT_TEXTS {
-            assert_eq!(meaning(&format!("ERR {text}")), (Rejected, Connection::Keep), "{text}");
+            assert_eq!(classification(&format!("ERR {text}")), (Rejected, Connection::Keep), "{text}");
             let caught = format!("@user_script: 3: {text}");
-            assert_eq!(meaning(&caught), (Rejected, Connection::Keep), "{caught}");
+            assert_eq!(classification(&caught), (Rejected, Connection::Keep), "{caught}");
         }
     }
 
     #[test]
-    fn an_unknown_line_leaves_the_outcome_open() {
+    fn unrecognized_error_is_indeterminate_and_replaces_the_connection() {
         for line in [
             "",
             " ",
@@ -327,12 +352,12 @@ mod tests {
             "READONLYX y",
             "upstream said: unknown command",
         ] {
-            assert_eq!(meaning(line), (Indeterminate, Connection::Replace), "{line:?}");
+            assert_eq!(classification(line), (Indeterminate, Connection::Replace), "{line:?}");
         }
     }
 
     #[test]
-    fn a_refused_certificate_is_recognized_as_rustls_prints_it_and_by_its_debug() {
+    fn refused_certificate_is_recognized_in_display_and_debug_output() {
         for (text, expected) in [
             ("invalid peer certificate: UnknownIssuer", true),
             ("InvalidCertificate(Expired)", true),
@@ -346,10 +371,13 @@ mod tests {
     }
 
     #[test]
-    fn one_server_of_a_cluster_is_no_node() {
+    fn cluster_errors_on_a_standalone_node_are_rejected_with_advice() {
         let single = |line: &str| of_single_server(classify(line).into(), "how");
         let crossed = single("CROSSSLOT x");
-        assert_eq!((crossed.kind(), crossed.message()), (Rejected, &*format!("CROSSSLOT x ({HASH_TAG})")));
+        assert_eq!(
+            (crossed.kind(), crossed.message()),
+            (Rejected, &*format!("CROSSSLOT x ({HASH_TAG_HINT})"))
+        );
         for code in ["MOVED", "ASK"] {
             let error = single(&format!("{code} x"));
             let message =
@@ -367,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_one_line_of_a_bounded_length_in_the_servers_words() {
+    fn server_error_message_becomes_one_escaped_line_of_bounded_length() {
         assert_eq!(classify("OOM not\r\nallowed\t now").message, "OOM not allowed now");
         assert_eq!(classify("\r\n").message, "the server sent an empty error message");
         assert_eq!(classify("ERR \u{202e}x\u{1b}[2J").message, "ERR \\u{202e}x\\u{1b}[2J");
@@ -375,7 +403,7 @@ mod tests {
         assert_eq!(classify(unknown).message, "ERR unknown command 'EVAL'");
         let old = "ERR Error running script (call to f_1b): @user_script:1: @user_script: 1: -OOM command not allowed";
         assert_eq!(classify(old).message, "OOM command not allowed");
-        assert_eq!(classify(&"ä".repeat(1_000)).message.chars().count(), MAX_MESSAGE);
+        assert_eq!(classify(&"ä".repeat(1_000)).message.chars().count(), MAX_MESSAGE_CHARS);
         let error = BackendError::from(classify("NOAUTH Authentication required."));
         assert_eq!(error.to_string(), "rejected: NOAUTH Authentication required.");
     }

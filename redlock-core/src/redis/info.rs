@@ -1,13 +1,17 @@
-//! What a server replies to the question about itself.
+//! Parses a server's reply to a probe, which is the command that asks the server about itself.
+//!
+//! The reply consists of `name:value` lines, as in the output of `INFO`. The probe script adds lines that say
+//! which commands the Redis user may call. Parsing never fails: a missing or malformed field is treated as
+//! unknown.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use super::scripts::REFUSED;
+use super::scripts::INFO_REFUSED_PREFIX;
 use crate::backend::{
-    note::foreign,
+    note::sanitize,
     server::{ServerClock, ServerInfo, ServerRole},
 };
 
@@ -15,18 +19,23 @@ use crate::backend::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerAnswer {
     pub(super) info: Arc<ServerInfo>,
+    /// A lower bound on the server's uptime at the time `answered`, if the server reported its uptime.
     pub(super) uptime: Option<Duration>,
+    /// When the probe's reply arrived.
     pub(super) answered: Instant,
-    /// Whether it was no script that asked.
-    pub(super) is_plain: bool,
+    /// Whether the answer came from a plain `INFO` command instead of the probe script.
+    pub(super) from_plain_info: bool,
+    /// Whether the server is a Redis Sentinel, which cannot store locks.
     pub(super) is_sentinel: bool,
-    /// Whether it says nothing about itself.
+    /// Whether the server refused to report its `INFO` fields, so that its identity and uptime are unknown.
     pub(super) is_hidden: bool,
-    /// Whether it has the native acquire, and the user may call it.
+    /// Whether a lock can be acquired without a script: the server supports `SET` with `NX` and `GET`, and
+    /// the Redis user may call it.
     pub(super) has_set: bool,
-    /// Whether the user may call scripts by their hashes.
+    /// Whether the Redis user may call `EVALSHA`.
     pub(super) takes_hashes: bool,
-    /// Whether the user may not write notes. What a server refuses, it logs.
+    /// Whether the Redis user lacks permission to write the keys that store notes. The node then does not try
+    /// to access notes, because the server would log every refused command.
     pub(super) denies_notes: bool,
 }
 
@@ -42,83 +51,93 @@ impl ServerAnswer {
             let mut fields = text.lines().filter_map(|line| line.split_once(':'));
             fields.find_map(|(field, value)| (field == name).then(|| value.trim()))
         };
-        let role = field("role").map(role);
-        // These are shown to people.
-        let shown = |name: &str| field(name).map(|value| foreign(value.as_bytes()));
-        let version = |program: &str, name: &str| shown(name).map(|number| format!("{program} {number}"));
+        let role = field("role").map(parse_role);
+        // These values are displayed to users, so escape control characters and limit the length.
+        let printable = |name: &str| field(name).map(|value| sanitize(value.as_bytes()));
+        let version = |program: &str, name: &str| printable(name).map(|number| format!("{program} {number}"));
         let clock = field("server_time_usec").and_then(|micros| micros.parse().ok());
         let info = ServerInfo {
             id: field("run_id").filter(|id| is_run_id(id)).map(Arc::from),
             version: version("valkey", "valkey_version").or_else(|| version("redis", "redis_version")),
             role,
             was_promoted: field("master_replid2").map(|id| {
-                // A replica remembers the id of its own primary, and a primary that has restarted its own
-                // former one. Only one that was a replica since has received data as such.
-                let has_followed = field("total_net_repl_input_bytes") != Some("0");
-                role == Some(ServerRole::Primary) && has_followed && id.chars().any(|digit| digit != '0')
+                // A nonzero `master_replid2` (the previous replication ID) does not prove a promotion. A
+                // replica can have such an ID too, and so can a primary that restarted from its own data
+                // file. Only a promoted replica is a primary now and has also received replication data.
+                let has_replicated = field("total_net_repl_input_bytes") != Some("0");
+                role == Some(ServerRole::Primary) && has_replicated && id.chars().any(|digit| digit != '0')
             }),
-            eviction_policy: shown("maxmemory_policy"),
+            eviction_policy: printable("maxmemory_policy"),
             max_memory: field("maxmemory").and_then(|bytes| bytes.parse().ok()),
             is_persistent: field("aof_enabled").map(|enabled| enabled != "0"),
             clock: clock.map(|micros| ServerClock::new(Duration::from_micros(micros), asked, answered)),
         };
-        let uptime = field("uptime_in_seconds").and_then(uptime);
-        // The field is `redis_mode` or `server_mode`.
+        let uptime = field("uptime_in_seconds").and_then(parse_uptime);
+        // Depending on the server, the field is named `redis_mode` or `server_mode`, so match only the
+        // suffix.
         let is_sentinel = text.lines().any(|line| line.trim_end().ends_with("_mode:sentinel"));
         Self {
             info: Arc::new(info),
             uptime,
             answered,
-            is_plain: false,
+            from_plain_info: false,
             is_sentinel,
-            is_hidden: reply.starts_with(REFUSED.as_bytes()),
+            is_hidden: reply.starts_with(INFO_REFUSED_PREFIX.as_bytes()),
             has_set: field("set").is_some(),
             takes_hashes: field("evalsha").is_some(),
             denies_notes: field("no_notes").is_some(),
         }
     }
 
-    /// Of a server that says nothing.
+    /// Returns the answer that is recorded for a server that refuses to report anything about itself.
     pub(super) fn hidden(now: Instant) -> Self {
-        Self::parse(REFUSED.as_bytes(), now, now)
+        Self::parse(INFO_REFUSED_PREFIX.as_bytes(), now, now)
     }
 
-    /// As [`parse`](Self::parse), of a reply to a plain `INFO`. It does not identify the server: a proxy may
-    /// reply in place of several.
+    /// Parses the reply to a plain `INFO` command. The server's `run_id` is discarded, because the reply may
+    /// come from a proxy in front of several servers, and so may not identify the server that stores the
+    /// lock.
     pub(super) fn parse_plain(reply: &[u8], asked: Instant, answered: Instant) -> Self {
         let answer = Self::parse(reply, asked, answered);
         let info = ServerInfo { id: None, ..ServerInfo::clone(&answer.info) };
-        Self { info: Arc::new(info), is_plain: true, ..answer }
+        Self { info: Arc::new(info), from_plain_info: true, ..answer }
     }
 
-    /// How long the server has been running at least, at `now`.
+    /// Returns a lower bound on the server's uptime at `now`, by adding the time since the probe's reply to
+    /// the reported uptime.
     pub(super) fn uptime(&self, now: Instant) -> Option<Duration> {
         self.uptime.map(|uptime| uptime.saturating_add(now.saturating_duration_since(self.answered)))
     }
 }
 
-/// Whether it is a `run_id`, and not the zeros of some services.
+/// Returns `true` if `text` is a `run_id` that can identify a server. A single repeated digit is not
+/// accepted, because some hosted services report all zeros as a placeholder.
 fn is_run_id(text: &str) -> bool {
     let mut digits = text.chars();
     let first = digits.next();
-    text.len() == DIGITS
+    text.len() == RUN_ID_LEN
         && text.chars().all(|digit| digit.is_ascii_hexdigit())
         && digits.any(|digit| Some(digit) != first)
 }
 
-/// Servers that are both, such as an active replica, may lose writes like a replica.
-fn role(text: &str) -> ServerRole {
+/// Parses the `role` field of `INFO`. Every role other than primary counts as a replica, including hybrids
+/// such as `active-replica`, because they can lose writes just as a replica can.
+fn parse_role(text: &str) -> ServerRole {
     if matches!(text, "master" | "primary") { ServerRole::Primary } else { ServerRole::Replica }
 }
 
-/// At least so long: the server subtracts two times of day, each without its part of a second. The time of
-/// day may have been set back since its start.
-fn uptime(seconds: &str) -> Option<Duration> {
+/// Parses `uptime_in_seconds` into a lower bound on the server's uptime.
+///
+/// The server subtracts two wall clock times that are truncated to whole seconds, so its result can be up to
+/// 1 s too high. This function therefore subtracts 1 s. The result can also be negative if the server's wall
+/// clock was set back, and then counts as zero.
+fn parse_uptime(seconds: &str) -> Option<Duration> {
     let seconds: i64 = seconds.parse().ok()?;
     Some(Duration::from_secs(u64::try_from(seconds.saturating_sub(1)).unwrap_or(0)))
 }
 
-const DIGITS: usize = 40;
+/// The number of hexadecimal digits in a `run_id`.
+const RUN_ID_LEN: usize = 40;
 
 #[cfg(test)]
 mod tests {
@@ -141,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_read_field_by_field() {
+    fn every_field_of_a_probe_reply_is_parsed() {
         let (asked, answered) = (now(), now() + s(1));
         let reply = format!(
             "\nrun_id:{ID}\nuptime_in_seconds:61\nredis_version:7.0.15\nserver_time_usec:1700000000000001\n\
@@ -167,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_unreadable_is_unknown() {
+    fn missing_or_malformed_fields_are_unknown() {
         for reply in ["", "no field", "run_id:0\nuptime_in_seconds:soon\nserver_time_usec:-1"] {
             let answer = parse(reply);
             assert_eq!((&*answer.info, answer.uptime(now())), (&ServerInfo::default(), None), "{reply}");
@@ -176,9 +195,10 @@ mod tests {
         assert_eq!(*answer.info, ServerInfo::default());
     }
 
-    /// It may be anything that listens on the port.
+    /// Any program could be listening on the port, so its reply must not be able to send control sequences to
+    /// the user's terminal.
     #[test]
-    fn what_a_server_calls_itself_moves_no_cursor_and_is_cut() {
+    fn version_and_eviction_policy_are_escaped_and_truncated() {
         let long = "7".repeat(1000);
         let answer = parse(&format!("redis_version:7\u{1b}[2J\rx\nmaxmemory_policy:\u{202e}{long}"));
         assert_eq!(answer.info.version.as_deref(), Some("redis 7\\u{1b}[2J\\rx"));
@@ -187,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_run_id_is_an_identity() {
+    fn malformed_or_placeholder_run_ids_are_rejected() {
         assert!(is_run_id(ID));
         for text in
             ["", "0", &ID[1..], &format!("{ID}0"), &"0".repeat(40), &"f".repeat(40), &ID.replace('0', "x")]
@@ -197,10 +217,10 @@ mod tests {
     }
 
     #[test]
-    fn an_uptime_is_never_too_long() {
-        assert_eq!(uptime(&i64::MIN.to_string()), Some(s(0)), "one second less does not wrap");
-        for (seconds, least) in [("-5", 0), ("0", 0), ("1", 0), ("2", 1), ("100", 99)] {
-            assert_eq!(uptime(seconds), Some(s(least)), "{seconds}");
+    fn uptime_is_never_overestimated() {
+        assert_eq!(parse_uptime(&i64::MIN.to_string()), Some(s(0)), "subtracting a second must not overflow");
+        for (seconds, lower_bound) in [("-5", 0), ("0", 0), ("1", 0), ("2", 1), ("100", 99)] {
+            assert_eq!(parse_uptime(seconds), Some(s(lower_bound)), "{seconds}");
         }
         let answer = parse("uptime_in_seconds:11");
         assert_eq!(answer.uptime(answer.answered + s(5)), Some(s(15)));
@@ -209,16 +229,20 @@ mod tests {
     }
 
     #[test]
-    fn the_program_and_the_role_are_recognized() {
+    fn server_version_role_and_sentinel_mode_are_recognized() {
         let valkey = parse("redis_version:7.2.4\nvalkey_version:9.1.2\nrole:slave\nmaster_replid2:12ab");
         assert_eq!(valkey.info.version.as_deref(), Some("valkey 9.1.2"));
         assert_eq!(valkey.info.role, Some(ServerRole::Replica));
-        assert_eq!(valkey.info.was_promoted, Some(false), "it still is a replica");
+        assert_eq!(valkey.info.was_promoted, Some(false), "a current replica has not been promoted");
         assert_eq!(parse("role:active-replica").info.role, Some(ServerRole::Replica));
         let promoted = parse("role:master\nmaster_replid2:12ab");
         assert_eq!(promoted.info.was_promoted, Some(true));
         let restarted = parse("role:master\nmaster_replid2:12ab\ntotal_net_repl_input_bytes:0");
-        assert_eq!(restarted.info.was_promoted, Some(false), "from its own file");
+        assert_eq!(
+            restarted.info.was_promoted,
+            Some(false),
+            "restarting from a data file is not a promotion"
+        );
         assert_eq!(parse("aof_enabled:1").info.is_persistent, Some(true));
         for (mode, expected) in
             [("redis_mode:sentinel", true), ("server_mode:sentinel", true), ("redis_mode:x", false)]

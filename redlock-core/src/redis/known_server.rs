@@ -1,5 +1,10 @@
-//! What is known of the server behind one connection, and the question that tells it: so that one server
-//! behind two nodes has one vote, and one that has just restarted none.
+//! Probes the server behind a connection, and remembers the result.
+//!
+//! A probe is a command that reads the server's `INFO`. The lock manager needs the server's identity, so that
+//! a server that is listed as two nodes gets only one vote. It needs the uptime for the restart guard, which
+//! denies a vote to a recently restarted server, because that server may have lost its locks. The probe also
+//! reports which commands the Redis user may call. Probes are sent together with lock requests, so they
+//! usually cost no extra round trip.
 
 use std::{
     pin::pin,
@@ -14,11 +19,11 @@ use futures_util::future::join;
 
 use super::{
     command::Command,
-    denial::{is_denied, of_sentinel},
+    denial::{is_denied, sentinel_error},
     error::classify,
     info::ServerAnswer,
     reply::Reply,
-    scripts::REFUSED,
+    scripts::INFO_REFUSED_PREFIX,
 };
 use crate::{
     backend::{BackendError, BackendErrorKind, server::ServerInfo},
@@ -26,87 +31,112 @@ use crate::{
     runtime::box_cold,
 };
 
-/// Each connection has one of its own, as the next may lead to another server, or to this one after a
-/// restart. A request takes it before it is sent. So a reply is of this connection or of a later one, and
-/// then it is recorded where nobody reads any more.
+/// What is known about the server behind one connection.
+///
+/// Each connection has a separate record, because the next connection may lead to a different server, or to
+/// the same server after a restart. A request picks the record before it sends a probe. If the link
+/// reconnects in the meantime, the probe's result is stored in the old record, which is no longer read. An
+/// old server's details therefore never describe a new connection.
 #[derive(Debug, Default)]
 pub(super) struct KnownServer {
     known: Mutex<Known>,
 }
 
+/// The mutable state of a [`KnownServer`].
 #[derive(Debug, Default)]
 struct Known {
-    /// Unless it is still to be asked.
+    /// The server's answer to a probe, or `None` if the server still has to be probed.
     answer: Option<ServerAnswer>,
-    /// When a request last took the turn to ask.
-    asked: Option<Instant>,
-    /// The hashes of the scripts that the server has got.
+    /// When the current `PROBE_INTERVAL` started, which is when a request last decided to send a probe.
+    /// `None` lets the next request send a probe immediately.
+    last_probe: Option<Instant>,
+    /// The hashes of the scripts that have run on this connection, and that should therefore be in the
+    /// server's script cache.
     scripts: Vec<&'static str>,
-    node: Arc<OfNode>,
+    node: Arc<SharedProbeState>,
 }
 
-/// What all connections of a node share.
+/// The probing state that is shared by all successive connections of a link, so that it survives a
+/// reconnection.
 #[derive(Debug, Default)]
-struct OfNode {
-    /// How many questions in a row were not answered beside a request that was; from [`MAX_UNANSWERED`] on,
-    /// also how often one was due since.
+struct SharedProbeState {
+    /// The number of consecutive probes that got no answer although the accompanying request succeeded. From
+    /// [`MAX_UNANSWERED`] on, every opportunity to probe also increments this counter, which drives the
+    /// backoff in `Known::needs_first_answer`.
     unanswered: AtomicU32,
-    /// Whether somebody needs the uptime: a lock manager with a guard.
-    is_guarded: AtomicBool,
+    /// Whether the server's uptime has ever been requested, which means that the lock manager uses the
+    /// restart guard. If so, the server is probed repeatedly instead of once per connection.
+    needs_uptime: AtomicBool,
 }
 
 impl Known {
-    /// Whether a script was refused what the server has revealed. Services with a proxy do that, which keeps
-    /// a connection while the server behind it restarts: so an uptime holds only for the request beside which
-    /// it was asked.
-    fn is_plain(&self) -> bool {
-        self.answer.as_ref().is_some_and(|answer| answer.is_plain)
+    /// Returns `true` if the answer came from a plain `INFO` command, because the probe script was refused.
+    ///
+    /// This is typical of hosted services that use a proxy. A proxy can keep the connection open while the
+    /// server behind it restarts, so such an uptime is valid only for the request that the probe accompanied.
+    fn uses_plain_info(&self) -> bool {
+        self.answer.as_ref().is_some_and(|answer| answer.from_plain_info)
     }
 
-    /// Whether to ask a server of which nothing is known. One that answers requests, but never this question,
-    /// makes each one that asks wait in vain, or ends its connection.
-    fn is_due(&mut self) -> bool {
+    /// Returns `true` if the server has not answered a probe yet, and the backoff allows another probe.
+    ///
+    /// Some servers answer requests but never a probe. Each probe then delays its request, or makes the
+    /// server close the connection. After [`MAX_UNANSWERED`] such probes, this method backs off
+    /// exponentially: it counts its calls, and returns `true` only when the count reaches a power of two.
+    fn needs_first_answer(&mut self) -> bool {
         let unanswered = &self.node.unanswered;
-        let is_turn = || unanswered.fetch_add(1, Relaxed).wrapping_add(1).is_power_of_two();
-        self.answer.is_none() && (unanswered.load(Relaxed) < MAX_UNANSWERED || is_turn())
+        let backoff_ends = || unanswered.fetch_add(1, Relaxed).wrapping_add(1).is_power_of_two();
+        self.answer.is_none() && (unanswered.load(Relaxed) < MAX_UNANSWERED || backoff_ends())
     }
 
-    /// Whether a request asks beside it. One of many does, unless each needs an answer of its own.
-    fn takes_turn(&mut self) -> bool {
-        let reveals = self.answer.as_ref().is_some_and(|answer| !answer.is_hidden);
-        if !(self.is_due() || reveals && self.node.is_guarded.load(Relaxed)) {
+    /// Decides whether to send a probe together with the current request, and records when a new probe
+    /// interval starts.
+    ///
+    /// A probe is needed if the server has not answered yet, or if the restart guard needs an up-to-date
+    /// answer. Only one request per `PROBE_INTERVAL` sends the probe. The exception is a server that is
+    /// probed with a plain `INFO`, where every request needs a fresh uptime.
+    fn should_probe_now(&mut self) -> bool {
+        let reports_details = self.answer.as_ref().is_some_and(|answer| !answer.is_hidden);
+        if !(self.needs_first_answer() || reports_details && self.node.needs_uptime.load(Relaxed)) {
             return false;
         }
         let now = now();
-        let is_free = self.asked.is_none_or(|asked| now.saturating_duration_since(asked) >= REFRESH);
-        if is_free {
-            self.asked = Some(now);
+        let interval_has_passed =
+            self.last_probe.is_none_or(|asked| now.saturating_duration_since(asked) >= PROBE_INTERVAL);
+        if interval_has_passed {
+            self.last_probe = Some(now);
         }
-        is_free || self.is_plain()
+        interval_has_passed || self.uses_plain_info()
     }
 
-    /// Reads what came of a question. Only a refusal is an answer: a server that was late can still tell.
-    fn learn(&mut self, told: Result<Option<ServerAnswer>, BackendError>) {
-        let new = match told {
+    /// Records the result of a probe.
+    ///
+    /// If the server rejected the probe, it is recorded as hiding its details. Other errors, such as a
+    /// timeout, do not count as an answer, because a later probe may still succeed.
+    fn record_probe(&mut self, probe_result: Result<Option<ServerAnswer>, BackendError>) {
+        let new = match probe_result {
             Ok(Some(answer)) => answer,
             Ok(None) => ServerAnswer::hidden(now()),
             Err(error) if error.kind() == BackendErrorKind::Rejected => ServerAnswer::hidden(now()),
             Err(_) => {
                 self.node.unanswered.fetch_add(1, Relaxed);
-                self.asked = None;
-                if self.is_plain() {
+                self.last_probe = None;
+                // The server may have restarted behind its proxy, so the previous uptime is no longer
+                // reliable.
+                if self.uses_plain_info() {
                     self.answer = None;
                 }
                 return;
             }
         };
         self.answer = Some(match self.answer.take() {
-            // Behind a proxy, a server only ever starts later.
-            Some(known) if known.is_plain && !new.is_hidden => {
+            // Behind a proxy, keep the shorter of the two uptimes. A restart can only move the server's start
+            // time forward, so an answer that implies an earlier start is not trusted.
+            Some(known) if known.from_plain_info && !new.is_hidden => {
                 ServerAnswer { uptime: known.uptime(new.answered).min(new.uptime), ..new }
             }
-            // One that has revealed itself does not hide later.
-            Some(known) if !known.is_plain && new.is_hidden => known,
+            // A refused probe does not erase what the probe script has already reported on this connection.
+            Some(known) if !known.from_plain_info && new.is_hidden => known,
             _ => new,
         });
         self.node.unanswered.store(0, Relaxed);
@@ -114,23 +144,29 @@ impl Known {
 }
 
 impl KnownServer {
-    /// That of another connection of the node.
-    pub(super) fn successor(&self) -> Arc<Self> {
+    /// Returns an empty record for the link's next connection. Only the state that outlives a connection,
+    /// such as the probe backoff, is carried over.
+    pub(super) fn for_next_connection(&self) -> Arc<Self> {
         let known = Known { node: self.known().node.clone(), ..Known::default() };
         Arc::new(Self { known: Mutex::new(known) })
     }
 
-    /// What the server has revealed.
+    /// Returns the details that the server has reported, or `None` if it has not answered a probe or has
+    /// refused to report them.
     pub(super) fn info(&self) -> Option<Arc<ServerInfo>> {
         self.known().answer.as_ref().filter(|answer| !answer.is_hidden).map(|answer| answer.info.clone())
     }
 
-    /// How long the server has been running at least. While it has not answered, the next request asks.
+    /// Returns a lower bound on the server's uptime at `now`.
+    ///
+    /// Calling this method turns on the repeated probing that the restart guard needs. If the server has not
+    /// answered a probe yet, the method returns a transient error and resets the backoff, so that the next
+    /// request sends a probe.
     pub(super) fn uptime(&self, now: Instant) -> Result<Duration, BackendError> {
         let mut known = self.known();
-        known.node.is_guarded.store(true, Relaxed);
+        known.node.needs_uptime.store(true, Relaxed);
         let Some(answer) = &known.answer else {
-            known.asked = None;
+            known.last_probe = None;
             known.node.unanswered.store(0, Relaxed);
             let message = "the server's uptime is not known yet";
             return Err(BackendError::new(BackendErrorKind::Transient, message));
@@ -139,33 +175,39 @@ impl KnownServer {
         answer.uptime(now).ok_or_else(|| BackendError::new(BackendErrorKind::Rejected, message))
     }
 
-    /// Whether the server has answered, and nobody needs its uptime.
-    pub(super) fn is_settled(&self) -> bool {
+    /// Returns `true` if this connection needs no further probes, because the server has answered one and no
+    /// restart guard needs its uptime.
+    pub(super) fn needs_no_probe(&self) -> bool {
         let known = self.known();
-        known.answer.is_some() && !known.node.is_guarded.load(Relaxed)
+        known.answer.is_some() && !known.node.needs_uptime.load(Relaxed)
     }
 
-    /// Whether the server has answered so.
-    pub(super) fn says(&self, this: impl FnOnce(&ServerAnswer) -> bool) -> bool {
-        self.known().answer.as_ref().is_some_and(this)
+    /// Returns `true` if the server has answered a probe, and the answer satisfies `predicate`.
+    pub(super) fn answer_matches(&self, predicate: impl FnOnce(&ServerAnswer) -> bool) -> bool {
+        self.known().answer.as_ref().is_some_and(predicate)
     }
 
-    /// Whether the server has run this script, and takes its hash.
+    /// Returns `true` if the script can be sent as `EVALSHA`: the server has already run it, and the Redis
+    /// user may call that command.
     pub(super) fn has_script(&self, hash: &str) -> bool {
         let known = self.known();
         known.answer.as_ref().is_some_and(|answer| answer.takes_hashes) && known.scripts.contains(&hash)
     }
 
-    pub(super) fn learn_script(&self, hash: &'static str) {
+    /// Records that the server has run the script with this hash, and so has cached it.
+    pub(super) fn record_script(&self, hash: &'static str) {
         let scripts = &mut self.known().scripts;
         if !scripts.contains(&hash) {
             scripts.push(hash);
         }
     }
 
-    /// The server has denied what it said that it takes: the connection may lead to several. From now on, it
-    /// gets scripts, and all of them whole.
-    pub(super) fn distrust(&self) {
+    /// Stops using `SET` and `EVALSHA` on this connection, so that requests are sent as full scripts with
+    /// `EVAL`. The change lasts until another probe replaces the answer.
+    ///
+    /// This is needed, for example, when the server denies a command that its probe reported as available,
+    /// because the connection may lead through a proxy to several different servers.
+    pub(super) fn fall_back_to_full_scripts(&self) {
         if let Some(answer) = &mut self.known().answer {
             (answer.has_set, answer.takes_hashes) = (false, false);
         }
@@ -173,11 +215,11 @@ impl KnownServer {
 
     /// Sends a probe through `send`, and returns what the server reports about itself.
     ///
-    /// The probe is a script that calls `INFO`. It carries the `keys` of the lock request, because proxies route
-    /// commands by key. If the server forbids `INFO` in scripts, or the user may not run scripts, a plain `INFO`
-    /// follows. The result is `None` if the reply is not a string. A refused connection or login is reported as a
-    /// transient error, because the probe never reached the server.
-    pub(super) async fn question<'a, A>(
+    /// The probe is a script that calls `INFO`. It carries the `keys` of the lock request, because proxies
+    /// route commands by key. If the server forbids `INFO` in scripts, or the Redis user may not run scripts,
+    /// a plain `INFO` follows. The result is `None` if the reply is not a string. A refused connection or
+    /// refused credentials are reported as a transient error, because the probe never reached the server.
+    pub(super) async fn probe<'a, A>(
         &self,
         keys: &'a Resources,
         clock: impl Fn() -> Instant + Send + Sync,
@@ -187,74 +229,80 @@ impl KnownServer {
     where
         A: Future<Output = Result<Reply, BackendError>> + Send,
     {
-        let of_server = |error: BackendError| {
-            let is_answer = error.kind() != BackendErrorKind::Rejected || is_connected();
-            if is_answer { error } else { BackendError::new(BackendErrorKind::Transient, error.message()) }
+        // A rejection while there is no connection comes from connecting, not from the probe. Make the error
+        // transient, so that the server is not recorded as hiding its details.
+        let soften_connect_error = |error: BackendError| {
+            let keep_error = error.kind() != BackendErrorKind::Rejected || is_connected();
+            if keep_error { error } else { BackendError::new(BackendErrorKind::Transient, error.message()) }
         };
-        let is_plain = self.known().is_plain();
-        if !is_plain {
-            let asked = clock();
-            match send(Command::server_info(keys)).await.map_err(of_server) {
+        let uses_plain_info = self.known().uses_plain_info();
+        if !uses_plain_info {
+            let sent_at = clock();
+            match send(Command::server_info(keys)).await.map_err(soften_connect_error) {
                 Ok(Reply::Text(text)) => {
-                    let answer = ServerAnswer::parse(&text, asked, clock());
-                    if !answer.is_hidden || is_lasting(&text) {
+                    let answer = ServerAnswer::parse(&text, sent_at, clock());
+                    if !answer.is_hidden || is_info_denied_to_user(&text) {
                         return Ok(Some(answer));
                     }
                 }
                 Ok(_) => return Ok(None),
-                // The user may not run scripts.
+                // The Redis user may not run scripts, so continue with a plain `INFO`.
                 Err(error) if error.kind() == BackendErrorKind::Rejected => {}
                 Err(error) => return Err(error),
             }
         }
-        let asked = clock();
-        Ok(match send(Command::info()).await.map_err(of_server)? {
-            Reply::Text(text) => Some(ServerAnswer::parse_plain(&text, asked, clock())),
+        let sent_at = clock();
+        Ok(match send(Command::info()).await.map_err(soften_connect_error)? {
+            Reply::Text(text) => Some(ServerAnswer::parse_plain(&text, sent_at, clock())),
             _ => None,
         })
     }
 
-    /// Runs a request that can grant a lock, and sends a probe with `ask` at the same time if one is due.
+    /// Runs a request that can grant a lock, and calls `send_probe` at the same time if a probe is due.
     ///
-    /// The request is polled first, so the probe never delays it. `present` returns the state of the latest
-    /// connection. If the link reconnects during the request, the new connection is probed after the reply has
-    /// arrived. Errors of the probe are recorded, but never returned.
-    pub(super) async fn along_with<T: Send, A>(
+    /// The request is polled first, so it is sent before the probe. `current_server` returns the record of
+    /// the latest connection. If the link reconnects during the request, the new connection is probed after
+    /// the reply has arrived. Errors of the probe are recorded, but never returned.
+    pub(super) async fn run_with_probe<T: Send, A>(
         self: &Arc<Self>,
-        present: impl Fn() -> Arc<Self> + Send + Sync,
-        ask: impl Fn() -> A + Send + Sync,
+        current_server: impl Fn() -> Arc<Self> + Send + Sync,
+        send_probe: impl Fn() -> A + Send + Sync,
         request: impl Future<Output = Result<T, BackendError>> + Send,
     ) -> Result<T, BackendError>
     where
         A: Future<Output = Result<Option<ServerAnswer>, BackendError>> + Send,
     {
-        let (request, before) = (pin!(request), present());
-        let asks = self.known().takes_turn();
-        let reply = if asks {
-            let (reply, told) = box_cold(join(request, ask())).await;
-            if reply.is_ok() || told.is_ok() {
-                self.known().learn(told);
+        let (request, server_before) = (pin!(request), current_server());
+        let sends_probe = self.known().should_probe_now();
+        let reply = if sends_probe {
+            let (reply, probe_result) = box_cold(join(request, send_probe())).await;
+            // If both failed, the server is probably unreachable. Counting that as an unanswered probe would
+            // build up a backoff, and delay the first probe after the server returns.
+            if reply.is_ok() || probe_result.is_ok() {
+                self.known().record_probe(probe_result);
             }
             reply
         } else {
             request.await
         };
-        let server = present();
-        let reply = reply.map_err(|error| server.explain(error))?;
-        let was_asked = asks && Arc::ptr_eq(&before, &server);
-        // Another request may be probing the server already, but its caller may have stopped polling it.
-        // Waiting for that probe could stall this request, so it sends its own.
-        if !was_asked && server.known().is_due() {
-            let told = box_cold(ask()).await;
-            server.known().learn(told);
+        let server = current_server();
+        let reply = reply.map_err(|error| server.explain_error(error))?;
+        let was_probed = sends_probe && Arc::ptr_eq(&server_before, &server);
+        // The lock manager needs to know which server replied, so probe now if that is still unknown. Another
+        // request may be probing the server already, but its caller may have stopped polling it. Waiting for
+        // that probe could stall this request, so this request sends its own probe.
+        if !was_probed && server.known().needs_first_answer() {
+            let probe_result = box_cold(send_probe()).await;
+            server.known().record_probe(probe_result);
         }
         Ok(reply)
     }
 
-    /// The error of a request. Only the answer of a Sentinel tells why it has no scripts.
-    pub(super) fn explain(&self, error: BackendError) -> BackendError {
-        let is_sentinel = self.says(|answer| answer.is_sentinel);
-        if is_sentinel && is_denied("EVAL", &error) { of_sentinel(&error) } else { error }
+    /// Adds advice to a request's error if the server denied `EVAL` because it is a Sentinel. The error alone
+    /// does not show the cause, so this relies on the probe's answer. Other errors are returned unchanged.
+    pub(super) fn explain_error(&self, error: BackendError) -> BackendError {
+        let is_sentinel = self.answer_matches(|answer| answer.is_sentinel);
+        if is_sentinel && is_denied("EVAL", &error) { sentinel_error(&error) } else { error }
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -262,11 +310,12 @@ impl KnownServer {
     }
 }
 
-/// Whether the server would refuse a plain `INFO` of this user, too, after this reply to the script.
-fn is_lasting(reply: &[u8]) -> bool {
+/// Returns `true` if the probe script's `reply` shows that the Redis user may not call `INFO` at all, so that
+/// trying a plain `INFO` is pointless. Returns `false` if `INFO` may be forbidden only inside scripts.
+fn is_info_denied_to_user(reply: &[u8]) -> bool {
     let reply = String::from_utf8_lossy(reply);
-    let why = reply.lines().next().and_then(|line| line.strip_prefix(REFUSED));
-    classify(why.unwrap_or_default()).kind == BackendErrorKind::Rejected
+    let reason = reply.lines().next().and_then(|line| line.strip_prefix(INFO_REFUSED_PREFIX));
+    classify(reason.unwrap_or_default()).kind == BackendErrorKind::Rejected
 }
 
 /// Returns how long a probe may take if its request has `timeout` left.
@@ -277,15 +326,17 @@ pub(super) fn probe_timeout(timeout: Duration) -> Duration {
     timeout - timeout / 8
 }
 
-/// Servers have real time, whatever clock the lock manager has.
-#[allow(clippy::disallowed_methods, reason = "a paused clock does not pause a server")]
+/// Returns the real time, even if the lock manager uses a paused or simulated clock. A server's uptime
+/// advances in real time.
+#[allow(clippy::disallowed_methods, reason = "servers keep running while a test's clock is paused")]
 pub(super) fn now() -> Instant {
     Instant::now()
 }
 
-/// After how long a server is asked again.
-const REFRESH: Duration = Duration::from_secs(5);
-/// After how many questions in a row without an answer not each request asks.
+/// The minimum time between the probes that accompany requests on one connection. With the restart guard, the
+/// server's answer is refreshed at this interval.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of consecutive unanswered probes after which probing backs off exponentially.
 const MAX_UNANSWERED: u32 = 3;
 
 #[cfg(test)]

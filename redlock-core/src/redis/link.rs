@@ -1,4 +1,10 @@
-//! The connection of a node: made on demand, and replaced when it breaks.
+//! Manages a node's connection to its server.
+//!
+//! A [`Link`] connects when the first command is sent, and reconnects when the connection breaks or becomes
+//! unresponsive. Commands that arrive while it is connecting wait in a FIFO queue. Connections are numbered
+//! from 1, and each reply carries the number of its connection, so that a late error from an old connection
+//! cannot close the current connection. This module also defines [`ClientConnection`], the trait through
+//! which a link uses a client library.
 
 use std::{
     mem,
@@ -99,26 +105,39 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
 /// [`disconnected`](BackendError::disconnected). The node can then suggest that the port may require TLS.
 pub type Connect<C> = Arc<dyn Fn() -> BoxFuture<Result<C, BackendError>> + Send + Sync>;
 
-/// One connection to a node. The first command makes it; the first one after it broke replaces it, and so
-/// does the first one after two seconds of requests without a reply, or with errors alone that say "not now",
-/// or after an error of the wrong server. New ones are made at a bounded rate: see [`Reconnect`].
+/// A connection to one node, which is opened on demand and replaced when it stops working.
 ///
-/// A command is sent at most once. One in flight fails when the connection breaks. Those that arrive while
-/// there is none wait for it, and are sent in the order of their arrival, unless their callers have gone.
+/// The next command opens a new connection in these cases:
+///
+/// * The current connection has broken.
+/// * A request has failed, and for the next 2 s there was no reply other than temporary errors such as
+///   `LOADING`.
+/// * The server has replied with an error that calls for a new connection, such as `READONLY` from a replica.
+/// * A reply did not match its command.
+///
+/// [`Reconnect`] limits the rate of connection attempts.
+///
+/// A command is sent at most once, so a command that is in flight fails when the connection breaks. While
+/// there is no connection, commands are queued. They are sent in FIFO order once the connection is ready,
+/// except for those commands that have been cancelled.
 pub(super) struct Link<C: ClientConnection> {
-    /// `None` for a connection of the user's, which is never replaced.
+    /// The function that opens a new connection. It is `None` for a caller-managed connection, which the link
+    /// never replaces.
     connect: Option<Connect<C>>,
     pub(super) leads_to: LeadsTo,
     state: Mutex<State<C>>,
-    /// Held by an attempt to connect that is late, so that there are never more than two.
-    late: futures_util::lock::Mutex<()>,
+    /// Locked by a connection attempt that keeps running after `CONNECT_TIMEOUT`. Only one attempt can hold
+    /// this mutex, so at most two attempts run at a time: the overdue attempt and a new attempt.
+    overdue_attempt: futures_util::lock::Mutex<()>,
+    /// The choice between Lua scripts and native commands for this server.
     pub(super) dialect: Dialect,
+    /// The source of release notifications from this server, or `None` if the node cannot watch keys.
     pub(super) watcher: Option<Arc<Watcher>>,
 }
 
 /// The kind of deployment behind a connection that you pass to [`Node::over`](super::Node::over).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(clippy::exhaustive_enums, reason = "there is nothing else")]
+#[allow(clippy::exhaustive_enums, reason = "the variants cover every possible deployment")]
 pub enum LeadsTo {
     /// The connection leads to one standalone server.
     Server,
@@ -131,136 +150,182 @@ pub enum LeadsTo {
     Unknown,
 }
 
+/// The mutable state of a [`Link`].
 struct State<C: ClientConnection> {
-    line: Line<C>,
-    /// How many connections have been made: the number of the present one.
-    made: u64,
-    /// What is known over that one, and what requests learn that wait for the next.
+    connection: ConnectionState<C>,
+    /// The number of connections that have been opened so far, which is also the number of the latest
+    /// connection.
+    connection_count: u64,
+    /// What is known about the server behind the latest connection.
     server: Arc<KnownServer>,
+    /// The record that becomes `server` when the next connection opens. A probe that is queued for that
+    /// connection stores its result here.
     next_server: Arc<KnownServer>,
+    /// The backoff between connection attempts, and the detection of an unresponsive connection.
     reconnect: Reconnect,
-    /// Replies over this connection, and over those before it, may belong to other requests.
-    out_of_step: u64,
-    /// Why the last attempt to connect failed, while there is no connection.
-    failure: Option<BackendError>,
+    /// The number of the last connection on which a reply did not match its command. Replies from that
+    /// connection and from all earlier connections are discarded, because they may belong to other requests.
+    untrusted_up_to: u64,
+    /// The error of the last connection attempt, which is added to timeout errors. A successful attempt
+    /// clears it.
+    connect_error: Option<BackendError>,
 }
 
-enum Line<C: ClientConnection> {
+/// Whether a link currently has a connection.
+enum ConnectionState<C: ClientConnection> {
+    /// There is no connection. The next command starts a connection attempt.
     Closed,
-    Connecting(Vec<Waiting<C>>),
+    /// A connection attempt is in progress, and these commands are waiting for it, oldest first.
+    Connecting(Vec<QueuedCommand<C>>),
     Open(C),
 }
 
-/// A command that waits for a connection.
-struct Waiting<C: ClientConnection> {
+/// A command that is queued until the link has connected.
+struct QueuedCommand<C: ClientConnection> {
     packed: C::Packed,
     deadline: Deadline,
-    sender: Sender<Answer>,
+    /// The channel that delivers the reply. It is cancelled if the command's caller stops waiting.
+    sender: Sender<NumberedReply>,
 }
 
-/// The reply to a command, and the number of its connection.
-type Answer = (u64, Result<Value, BackendError>);
+/// The number of the connection over which a command was sent, and the reply. The number is `NO_CONNECTION`
+/// if the command was never sent or its task was dropped.
+type NumberedReply = (u64, Result<Value, BackendError>);
 
-/// How a command reaches the server.
+/// The two ways in which a command can reach the server: immediately, or after the link has connected.
 enum Route<C: ClientConnection> {
     /// The command can be sent at once, over the connection with this number.
     Open { number: u64, connection: C, packed: C::Packed },
     /// The command has been queued until a connection is made, and its reply will arrive on this channel.
-    Queued(Receiver<Answer>),
+    Queued(Receiver<NumberedReply>),
 }
 
-/// How long a request may take, and since when.
+/// A request's time limit, stored as the request's start time and its timeout.
 #[derive(Clone, Copy)]
 pub(super) struct Deadline {
-    pub(super) begun: Instant,
+    pub(super) start: Instant,
     pub(super) timeout: Duration,
 }
 
 impl Deadline {
+    /// Returns a deadline that is `timeout` from now.
     pub(super) fn after(timeout: Duration) -> Self {
-        Self { begun: now(), timeout }
+        Self { start: now(), timeout }
     }
 
-    pub(super) fn left(self) -> Duration {
-        self.timeout.saturating_sub(now().saturating_duration_since(self.begun))
+    /// Returns the time until the deadline, or zero if the deadline has passed.
+    pub(super) fn remaining(self) -> Duration {
+        self.timeout.saturating_sub(now().saturating_duration_since(self.start))
     }
 }
 
 impl<C: ClientConnection> Link<C> {
+    /// Creates a link that calls `connect` when the first command is sent, and again whenever it has to
+    /// reconnect.
     pub(super) fn new(connect: Connect<C>, leads_to: LeadsTo, watcher: Option<Arc<Watcher>>) -> Self {
-        Self::with(Some(connect), Line::Closed, 0, leads_to, watcher)
+        Self::from_parts(Some(connect), ConnectionState::Closed, 0, leads_to, watcher)
     }
 
-    /// Over a connection of the user's.
-    pub(super) fn over(connection: C, leads_to: LeadsTo) -> Self {
-        Self::with(None, Line::Open(connection), 1, leads_to, None)
+    /// Creates a link that uses a caller-managed connection, and never replaces that connection.
+    pub(super) fn caller_managed(connection: C, leads_to: LeadsTo) -> Self {
+        Self::from_parts(None, ConnectionState::Open(connection), 1, leads_to, None)
     }
 
-    fn with(
+    fn from_parts(
         connect: Option<Connect<C>>,
-        line: Line<C>,
-        made: u64,
+        connection: ConnectionState<C>,
+        connection_count: u64,
         leads_to: LeadsTo,
         watcher: Option<Arc<Watcher>>,
     ) -> Self {
         let (server, reconnect) = (Arc::<KnownServer>::default(), Reconnect::new());
-        let next_server = server.successor();
-        let state = State { line, made, server, next_server, reconnect, out_of_step: NONE, failure: None };
+        let next_server = server.for_next_connection();
+        let state = State {
+            connection,
+            connection_count,
+            server,
+            next_server,
+            reconnect,
+            untrusted_up_to: NO_CONNECTION,
+            connect_error: None,
+        };
         let dialect = if leads_to == LeadsTo::Cluster { Dialect::scripts() } else { Dialect::new() };
-        Self { connect, leads_to, state: Mutex::new(state), late: Default::default(), dialect, watcher }
+        Self {
+            connect,
+            leads_to,
+            state: Mutex::new(state),
+            overdue_attempt: Default::default(),
+            dialect,
+            watcher,
+        }
     }
 
-    /// A connection of the user's counts as made.
+    /// Returns `true` if the link has ever connected. This is always the case for a caller-managed
+    /// connection.
     pub(super) fn has_connected(&self) -> bool {
-        self.state().made > 0
+        self.state().connection_count > 0
     }
 
-    /// Reads what is known of the server behind the last connection that was made.
+    /// Calls `read` with what is known about the server behind the latest connection.
+    ///
+    /// The link's state is locked during the call, so `read` must not use the link.
     pub(super) fn server<T>(&self, read: impl FnOnce(&Arc<KnownServer>) -> T) -> T {
         read(&self.state().server)
     }
 
-    /// The server that a command would reach: behind the open connection, or else behind the next one.
+    /// Returns the record of the server that a command would reach if it were sent now. If no connection is
+    /// open, the command would be queued, so the result is the record for the next connection.
     pub(super) fn destination(&self) -> Arc<KnownServer> {
         let state = self.state();
-        if let Line::Open(_) = state.line { &state.server } else { &state.next_server }.clone()
+        if let ConnectionState::Open(_) = state.connection { &state.server } else { &state.next_server }
+            .clone()
     }
 
-    /// Whether the connections are those of the user.
-    pub(super) fn is_given(&self) -> bool {
+    /// Returns `true` if the application supplied the connection, so that the link cannot replace it.
+    pub(super) fn is_caller_managed(&self) -> bool {
         self.connect.is_none()
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        matches!(self.state().line, Line::Open(_))
+        matches!(self.state().connection, ConnectionState::Open(_))
     }
 
-    /// Whether it asks its server about itself.
-    pub(super) fn asks_server(&self) -> bool {
-        self.leads_to == LeadsTo::Server && !self.is_given()
+    /// Returns `true` if the link may probe its server for its identity and uptime.
+    ///
+    /// A probe is useful only if the connection always leads to the same server. A Cluster connection leads
+    /// to many servers, and a caller-managed connection can reconnect without the link noticing.
+    pub(super) fn probes_server(&self) -> bool {
+        self.leads_to == LeadsTo::Server && !self.is_caller_managed()
     }
 
-    /// The error of a request without a reply, with the reason why there is no connection.
+    /// Returns the error for a request that timed out. If the last connection attempt failed, the error
+    /// includes that failure as its cause.
     pub(super) fn timed_out(&self, timeout: Duration) -> BackendError {
         let error = BackendError::timed_out(timeout);
-        match &self.state().failure {
-            Some(failure) => error.because_of(failure),
+        match &self.state().connect_error {
+            Some(connect_error) => error.caused_by(connect_error),
             None => error,
         }
     }
 
-    fn usable<'a>(&self, state: &'a State<C>, now: Instant) -> Option<&'a C> {
-        let Line::Open(open) = &state.line else { return None };
-        (self.is_given() || !open.is_closed() && !state.reconnect.is_silent(now)).then_some(open)
+    /// Returns the open connection, unless it is closed or unresponsive and should be replaced. A
+    /// caller-managed connection is always returned, because the link cannot replace it.
+    fn usable_connection<'a>(&self, state: &'a State<C>, now: Instant) -> Option<&'a C> {
+        let ConnectionState::Open(open) = &state.connection else { return None };
+        (self.is_caller_managed() || !open.is_closed() && !state.reconnect.is_silent(now)).then_some(open)
     }
 
-    /// The reply was none to its command: the next ones may belong to other requests, too.
+    /// Stops trusting the current connection after a reply that did not match its command.
+    ///
+    /// Replies are matched to commands by their order, so later replies may also belong to the wrong
+    /// requests. The link closes its connection and discards the replies that are still in flight. For a
+    /// caller-managed connection, the link can only notify the client library.
     pub(super) fn distrust(&self) {
         let mut state = self.state();
-        let Line::Open(connection) = &state.line else { return };
+        let ConnectionState::Open(connection) = &state.connection else { return };
         if self.connect.is_some() {
-            state.out_of_step = state.made;
-            state.line = Line::Closed;
+            state.untrusted_up_to = state.connection_count;
+            state.connection = ConnectionState::Closed;
         } else {
             let connection = connection.clone();
             drop(state);
@@ -278,15 +343,18 @@ impl<C: ClientConnection> Link<C> {
         deadline: &Deadline,
     ) -> Result<Value, BackendError> {
         let route = self.route(command, hash, *deadline)?;
-        let unanswered = Unanswered { link: self, deadline };
+        let guard = CancellationGuard { link: self, deadline };
         let (number, reply) = match route {
             Route::Open { number, mut connection, packed } => {
                 (number, connection.send(packed, deadline.timeout).await)
             }
             // The sender is dropped if the runtime that makes the connection shuts down.
-            Route::Queued(answer) => answer.await.unwrap_or_else(|_| (NONE, Err(ended()))),
+            Route::Queued(receiver) => {
+                receiver.await.unwrap_or_else(|_| (NO_CONNECTION, Err(closed_error())))
+            }
         };
-        mem::forget(unanswered);
+        // The command was not cancelled, so disarm the guard.
+        mem::forget(guard);
         self.receive(number, reply)
     }
 
@@ -297,26 +365,27 @@ impl<C: ClientConnection> Link<C> {
         hash: Option<&str>,
         deadline: Deadline,
     ) -> Result<Route<C>, BackendError> {
-        let now = deadline.begun;
+        let now = deadline.start;
         let mut state = self.state();
-        if let Some(connection) = self.usable(&state, now) {
-            let (number, connection) = (state.made, connection.clone());
+        if let Some(connection) = self.usable_connection(&state, now) {
+            let (number, connection) = (state.connection_count, connection.clone());
             if hash.is_some_and(|hash| state.server.has_script(hash)) {
-                command.name_by_hash();
+                command.use_evalsha();
             }
             drop(state);
             return Ok(Route::Open { number, connection, packed: C::pack(command) });
         }
-        let Some(connect) = &self.connect else { return Err(ended()) };
-        let (sender, answer) = oneshot::channel();
-        let waiting = Waiting { packed: C::pack(command), deadline, sender };
-        if let Line::Connecting(queue) = &mut state.line {
+        let Some(connect) = &self.connect else { return Err(closed_error()) };
+        let (sender, receiver) = oneshot::channel();
+        let queued = QueuedCommand { packed: C::pack(command), deadline, sender };
+        if let ConnectionState::Connecting(queue) = &mut state.connection {
             if queue.len() == queue.capacity() {
-                // Before it grows: callers come and go while the server is away.
-                queue.retain(|waiting| !waiting.sender.is_canceled());
+                // Remove cancelled commands before the queue reallocates. Otherwise, commands that have timed
+                // out would pile up while the server is unreachable.
+                queue.retain(|queued| !queued.sender.is_canceled());
             }
-            queue.push(waiting);
-            return Ok(Route::Queued(answer));
+            queue.push(queued);
+            return Ok(Route::Queued(receiver));
         }
         let Some(runtime) = C::runtime() else {
             let message =
@@ -324,56 +393,66 @@ impl<C: ClientConnection> Link<C> {
             return Err(BackendError::new(BackendErrorKind::Rejected, message));
         };
         let delay = state.reconnect.begin(now);
-        state.line = Line::Connecting(vec![waiting]);
-        // A runtime that shuts down drops the task on the spot, and that takes the lock.
+        state.connection = ConnectionState::Connecting(vec![queued]);
+        // Unlock before spawning. A runtime that is shutting down drops the task immediately, and dropping a
+        // `ConnectAttempt` locks the state, which would deadlock.
         drop(state);
-        // In a task of its own, so that it continues when the first to wait gives up.
-        let connecting = Connecting { link: self.clone(), is_finished: false };
-        runtime.spawn(Box::pin(connecting.run(connect.clone(), runtime.clone(), delay)));
-        Ok(Route::Queued(answer))
+        // Connect in a separate task, so that the attempt continues for the other queued commands if this
+        // command is cancelled.
+        let attempt = ConnectAttempt { link: self.clone(), is_finished: false };
+        runtime.spawn(Box::pin(attempt.run(connect.clone(), runtime.clone(), delay)));
+        Ok(Route::Queued(receiver))
     }
 
-    /// Reads a reply, and drops a connection that is broken or leads to the wrong server, unless it has been
-    /// replaced already. Commands in flight keep it, and get their replies.
+    /// Updates the link's state after a reply or an error on connection `number`, and converts an error reply
+    /// from the server into `Err`.
+    ///
+    /// If the connection is broken or leads to the wrong server, and has not been replaced yet, the link
+    /// closes it. Commands in flight hold their own clones of the connection, so they can still receive their
+    /// replies.
     fn receive(&self, number: u64, reply: Result<Value, BackendError>) -> Result<Value, BackendError> {
-        let said = if let Ok(Value::Error(line)) = &reply { Some(classify(line)) } else { None };
+        let server_error = if let Ok(Value::Error(text)) = &reply { Some(classify(text)) } else { None };
         let mut state = self.state();
-        let is_replaced = number != state.made;
-        if number != NONE && number <= state.out_of_step {
+        let is_replaced = number != state.connection_count;
+        if number != NO_CONNECTION && number <= state.untrusted_up_to {
             let message = "reply discarded: it may belong to another request";
             return Err(BackendError::new(BackendErrorKind::Indeterminate, message));
         }
-        if number != NONE && !is_replaced {
-            let is_over = match (&reply, &said) {
+        if number != NO_CONNECTION && !is_replaced {
+            let should_close = match (&reply, &server_error) {
                 (Err(error), _) => {
                     state.reconnect.given_up(now());
                     error.is_disconnected()
                 }
-                // It may be the wrong server, too, behind an address that leads elsewhere by now.
-                (_, Some(said)) if is_not_now(said.kind, said.connection) => {
+                // Count a temporary error such as `LOADING` like a missing reply, so that the link reconnects
+                // if such errors persist. The address may lead to a different, healthy server by then.
+                (_, Some(error)) if is_temporarily_unavailable(error.kind, error.connection) => {
                     state.reconnect.given_up(now());
                     false
                 }
-                (_, said) => {
-                    state.reconnect.answered_at(now);
-                    // A Cluster's connection finds its servers by itself. The wrong server stays while the
-                    // next request would have to wait for the right one.
+                (_, server_error) => {
+                    state.reconnect.answered_with_clock(now);
+                    // Reconnect if the error calls for it, with two exceptions. A Cluster connection finds
+                    // the right server by itself. And during the reconnection backoff, the old connection is
+                    // kept, so that requests do not have to wait for the backoff to end.
                     self.leads_to != LeadsTo::Cluster
-                        && said.as_ref().is_some_and(|said| said.connection == Connection::Replace)
+                        && server_error.as_ref().is_some_and(|error| error.connection == Connection::Replace)
                         && state.reconnect.may_begin(now())
                 }
             };
-            // While its successor is being made, requests wait for that.
-            if is_over && self.connect.is_some() && matches!(state.line, Line::Open(_)) {
-                state.line = Line::Closed;
+            // Close only an open connection. If the link is already reconnecting, overwriting the state would
+            // drop the queued commands.
+            if should_close && self.connect.is_some() && matches!(state.connection, ConnectionState::Open(_))
+            {
+                state.connection = ConnectionState::Closed;
             }
         }
         drop(state);
-        match said {
-            Some(said) if self.leads_to == LeadsTo::Server => {
-                Err(of_single_server(said.into(), OPEN_CLUSTER))
+        match server_error {
+            Some(server_error) if self.leads_to == LeadsTo::Server => {
+                Err(of_single_server(server_error.into(), OPEN_CLUSTER))
             }
-            Some(said) => Err(said.into()),
+            Some(server_error) => Err(server_error.into()),
             None => reply,
         }
     }
@@ -383,141 +462,163 @@ impl<C: ClientConnection> Link<C> {
     }
 }
 
-/// Notices when a command is cancelled before its reply arrives.
+/// A drop guard that detects when a command is cancelled before its reply arrives.
 ///
 /// If at least half of the command's timeout has passed by then, the cancellation counts as a sign that the
 /// connection is unresponsive. An earlier cancellation says nothing about the connection.
-struct Unanswered<'a, C: ClientConnection> {
+struct CancellationGuard<'a, C: ClientConnection> {
     link: &'a Link<C>,
     deadline: &'a Deadline,
 }
 
-impl<C: ClientConnection> Drop for Unanswered<'_, C> {
+impl<C: ClientConnection> Drop for CancellationGuard<'_, C> {
     fn drop(&mut self) {
-        if self.deadline.left() <= self.deadline.timeout / 2 {
+        if self.deadline.remaining() <= self.deadline.timeout / 2 {
             self.link.state().reconnect.given_up(now());
         }
     }
 }
 
-/// Makes a connection.
-struct Connecting<C: ClientConnection> {
+/// One attempt to open a connection for a link. The attempt runs in its own task.
+struct ConnectAttempt<C: ClientConnection> {
     link: Arc<Link<C>>,
+    /// Whether the attempt has reported its result to the link. If not, dropping the attempt resets the link.
     is_finished: bool,
 }
 
-impl<C: ClientConnection> Connecting<C> {
+impl<C: ClientConnection> ConnectAttempt<C> {
+    /// Sleeps for the backoff `delay`, connects, and reports the result to the link.
     async fn run(mut self, connect: Connect<C>, runtime: Arc<dyn Runtime>, delay: Duration) {
         if !delay.is_zero() {
             runtime.sleep(delay).await;
         }
         let mut connecting = pin!(async {
-            let made = AssertUnwindSafe(async { connect().await }).catch_unwind().await;
-            // As on a runtime without network, where each attempt would.
+            let result = AssertUnwindSafe(async { connect().await }).catch_unwind().await;
+            // Report a panic as a permanent error, because the next attempt would panic too. This happens,
+            // for example, on a tokio runtime whose I/O driver is not enabled.
             let rejected = |text| Err(BackendError::new(BackendErrorKind::Rejected, text));
-            made.unwrap_or_else(|panic| rejected(panic_text(&*panic)))
+            result.unwrap_or_else(|panic| rejected(panic_text(&*panic)))
         });
-        if let Some(made) = within(&*runtime, PATIENCE, connecting.as_mut()).await {
-            return self.finish(made, &*runtime);
+        if let Some(result) = within(&*runtime, CONNECT_TIMEOUT, connecting.as_mut()).await {
+            return self.finish(result, &*runtime);
         }
-        self.finish(Err(BackendError::timed_out(PATIENCE)), &*runtime);
-        // The next attempt would take as long, if the line is long, or if a name server is down.
+        self.finish(Err(BackendError::timed_out(CONNECT_TIMEOUT)), &*runtime);
+        // The queued commands have failed, but let the attempt continue. If network latency is high or a DNS
+        // server is down, every attempt may be this slow, and cancelling them all would mean never
+        // connecting.
         let link = self.link.clone();
-        if let Some(_turn) = link.late.try_lock()
-            && let Some(Ok(connection)) = within(&*runtime, LATE, connecting).await
+        if let Some(_guard) = link.overdue_attempt.try_lock()
+            && let Some(Ok(connection)) = within(&*runtime, OVERDUE_CONNECT_TIMEOUT, connecting).await
         {
             self.finish(Ok(connection), &*runtime);
         }
     }
 
-    /// Answers those who wait, unless another attempt has made a connection.
-    fn finish(&mut self, made: Result<C, BackendError>, runtime: &dyn Runtime) {
+    /// Reports the attempt's result to the link. On success, the queued commands are sent, and on failure,
+    /// they fail with the attempt's error. The result is ignored if another attempt has already connected.
+    fn finish(&mut self, result: Result<C, BackendError>, runtime: &dyn Runtime) {
         self.is_finished = true;
         let mut state = self.link.state();
-        if let Line::Open(_) = state.line {
+        if let ConnectionState::Open(_) = state.connection {
             return;
         }
-        let line = mem::replace(&mut state.line, Line::Closed);
-        let queue = if let Line::Connecting(queue) = line { queue } else { Vec::new() };
-        match made {
+        let previous = mem::replace(&mut state.connection, ConnectionState::Closed);
+        let queue = if let ConnectionState::Connecting(queue) = previous { queue } else { Vec::new() };
+        match result {
             Ok(connection) => {
-                state.made += 1;
+                state.connection_count += 1;
                 state.server = state.next_server.clone();
-                state.next_server = state.server.successor();
+                state.next_server = state.server.for_next_connection();
                 state.reconnect.connected();
-                state.failure = None;
-                // Under the lock, so that later commands come after these, which do not take it.
-                for waiting in queue {
-                    waiting.go_on(state.made, connection.clone(), runtime);
+                state.connect_error = None;
+                // Send the queued commands while the state is still locked, so that no newer command can
+                // overtake them. This cannot deadlock, because `send_over` does not lock the state.
+                for queued in queue {
+                    queued.send_over(state.connection_count, connection.clone(), runtime);
                 }
-                state.line = Line::Open(connection);
+                state.connection = ConnectionState::Open(connection);
             }
             Err(mut error) => {
                 if error.is_disconnected() {
-                    // A port that has replied before wants no TLS.
-                    let hint =
-                        if state.made == 0 { " (if the port requires TLS, use `rediss://`)" } else { "" };
+                    // Suggest TLS only if the link has never connected. An earlier successful connection
+                    // shows that the URL scheme is right.
+                    let hint = if state.connection_count == 0 {
+                        " (if the port requires TLS, use `rediss://`)"
+                    } else {
+                        ""
+                    };
                     let message = format!("connection failed{hint}");
-                    error = BackendError::new(BackendErrorKind::Indeterminate, message).because_of(&error);
+                    error = BackendError::new(BackendErrorKind::Indeterminate, message).caused_by(&error);
                 }
                 let error = error.unsent();
-                state.failure = Some(error.clone());
+                state.connect_error = Some(error.clone());
                 drop(state);
-                queue.into_iter().for_each(|waiting| drop(waiting.sender.send((NONE, Err(error.clone())))));
+                queue
+                    .into_iter()
+                    .for_each(|queued| drop(queued.sender.send((NO_CONNECTION, Err(error.clone())))));
             }
         }
     }
 }
 
-impl<C: ClientConnection> Waiting<C> {
-    fn go_on(self, number: u64, mut connection: C, runtime: &dyn Runtime) {
+impl<C: ClientConnection> QueuedCommand<C> {
+    /// Sends the command over a newly opened connection, and forwards the reply to the command's caller. Does
+    /// nothing if the caller has stopped waiting.
+    fn send_over(self, number: u64, mut connection: C, runtime: &dyn Runtime) {
         let Self { packed, deadline, mut sender } = self;
         if sender.is_canceled() {
             return;
         }
         let mut sending = Box::pin(async move {
-            let reply = pin!(connection.send(packed, deadline.left()));
-            // A connection stays open for as long as anybody waits for a reply over it.
+            let reply = pin!(connection.send(packed, deadline.remaining()));
+            // Stop waiting for the reply if the caller cancels. This future holds a clone of the connection,
+            // so it could otherwise keep an unresponsive connection open forever.
             if let Either::Left((reply, _)) = select(reply, sender.cancellation()).await {
                 drop(sender.send((number, reply)));
             }
         });
-        // The first poll puts the command into the connection's queue, so it is done here, in order.
+        // The first poll adds the command to the connection's queue. Poll once before spawning, because
+        // spawned tasks can start in any order, and the commands must stay in FIFO order.
         if sending.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
             runtime.spawn(sending);
         }
     }
 }
 
-impl<C: ClientConnection> Drop for Connecting<C> {
-    /// When the runtime ends during connecting, the next command starts over.
+impl<C: ClientConnection> Drop for ConnectAttempt<C> {
+    /// Resets the link if the task is dropped before it has a result, which happens when the runtime shuts
+    /// down. The queued commands fail, and the next command starts a new attempt.
     fn drop(&mut self) {
         if self.is_finished {
             return;
         }
         let mut state = self.link.state();
-        let line = mem::replace(&mut state.line, Line::Closed);
+        let previous = mem::replace(&mut state.connection, ConnectionState::Closed);
         drop(state);
-        drop(line);
+        drop(previous);
     }
 }
 
-/// Whether an error says that the server cannot serve now, for whatever reason.
-fn is_not_now(kind: BackendErrorKind, connection: Connection) -> bool {
+/// Returns `true` if an error reply, such as `LOADING` or `OOM`, means that the server cannot serve requests
+/// at the moment, but does not call for a new connection.
+fn is_temporarily_unavailable(kind: BackendErrorKind, connection: Connection) -> bool {
     (kind, connection) == (BackendErrorKind::Transient, Connection::Keep)
 }
 
-fn ended() -> BackendError {
+/// Returns the error for a command whose connection, or connection attempt, ended before a reply arrived.
+fn closed_error() -> BackendError {
     BackendError::new(BackendErrorKind::Indeterminate, "the connection was closed").disconnected()
 }
 
-/// The number of no connection: they are counted from 1.
-const NONE: u64 = 0;
-/// How long requests wait for a connection, including the login. Then the next one begins another attempt.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How long an attempt may go on after that.
-const LATE: Duration = Duration::from_secs(10);
+/// The connection number that means "no connection". Real connections are numbered from 1.
+const NO_CONNECTION: u64 = 0;
+/// How long queued commands wait for a connection attempt, including authentication. After this time they
+/// fail, and the next command starts a new attempt.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How much longer a connection attempt may continue in the background after `CONNECT_TIMEOUT`.
+const OVERDUE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tells users how to open a Cluster. The `redlock` command prints this advice too, but cannot follow it.
+/// The advice in the error for a server that turns out to be part of a Cluster. The `redlock` command prints
+/// the same error but does not support Clusters, so the text addresses its users too.
 const OPEN_CLUSTER: &str =
     "in the library, use `open_cluster` or `redis-cluster://`; the redlock command needs standalone servers";

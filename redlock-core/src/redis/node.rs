@@ -1,4 +1,7 @@
-//! A node over a client library: all of [`LockBackend`], as commands.
+//! Implements [`LockBackend`] for Redis and Valkey, on top of any client library.
+//!
+//! Each method of [`Node`] turns its request into a [`Command`], sends the command through a [`Call`], and
+//! interprets the reply. The connections are managed by one [`Link`] per async runtime.
 
 use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
@@ -59,7 +62,7 @@ impl<C: ClientConnection> Node<C> {
     /// lock is released. If you pass `None`, waiting calls get no notifications from this server and try
     /// again only when their retry delay ends.
     pub fn server(connect: Connect<C>, tracking: Option<Tracking<C>>) -> Self {
-        Self::with(move || {
+        Self::with_link_factory(move || {
             Link::new(
                 connect.clone(),
                 LeadsTo::Server,
@@ -74,7 +77,7 @@ impl<C: ClientConnection> Node<C> {
     /// uses scripts, because the Cluster's servers may support different native commands. The node cannot
     /// watch keys or report an uptime.
     pub fn cluster(connect: Connect<C>) -> Self {
-        Self::with(move || Link::new(connect.clone(), LeadsTo::Cluster, None))
+        Self::with_link_factory(move || Link::new(connect.clone(), LeadsTo::Cluster, None))
     }
 
     /// Creates a node that uses a connection that the caller manages.
@@ -84,11 +87,12 @@ impl<C: ClientConnection> Node<C> {
     /// The node therefore does not ask the server for its identity or uptime, and cannot report them. The
     /// node cannot watch keys either.
     pub fn over(connection: C, leads_to: LeadsTo) -> Self {
-        Self::with(move || Link::over(connection.clone(), leads_to))
+        Self::with_link_factory(move || Link::caller_managed(connection.clone(), leads_to))
     }
 
-    fn with(link: impl Fn() -> Link<C> + Send + Sync + 'static) -> Self {
-        Self { links: Arc::new(PerRuntime::new(link)), name: None }
+    /// Creates a node that calls `new_link` once for each async runtime from which the node is used.
+    fn with_link_factory(new_link: impl Fn() -> Link<C> + Send + Sync + 'static) -> Self {
+        Self { links: Arc::new(PerRuntime::new(new_link)), name: None }
     }
 
     /// Sets the name that identifies this node in error messages.
@@ -107,6 +111,8 @@ impl<C: ClientConnection> Node<C> {
         self.links.get_or_borrow(|| C::runtime().is_none())
     }
 
+    /// Prepares a request on the link for the caller's runtime. The timeout starts now. Pass `voting_keys` if
+    /// the lock manager needs to know which server replied.
     fn call<'a>(
         &self,
         timeout: Duration,
@@ -129,25 +135,31 @@ impl<C: ClientConnection> fmt::Debug for Node<C> {
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide what a server can do")]
+#[deny(clippy::missing_trait_methods, reason = "a default method would hide a feature that Redis supports")]
 #[async_trait]
 impl<C: ClientConnection> LockBackend for Node<C> {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
-        let is_plain = !request.shared && request.resources.iter().len() == 1;
-        if !(is_plain && call.link.server(|server| server.says(|it| it.has_set))) {
+        // An exclusive lock on one key can be acquired with a native `SET`, which is cheaper than a script,
+        // if the probe has shown that `SET` is available. In all other cases, the dialect chooses the
+        // command.
+        let is_single_exclusive = !request.shared && request.resources.iter().len() == 1;
+        if !(is_single_exclusive && call.link.server(|server| server.answer_matches(|answer| answer.has_set)))
+        {
             let acquired = call.link.dialect.send_acquire(&request, |command| call.send(command)).await;
-            return acquired.map_err(|error| call.explain(error));
+            return acquired.map_err(|error| call.explain_error(error));
         }
         let reply = match call.send(Command::acquire_natively(&request)).await {
-            Err(error) if is_denied("SET", &error) => return Err(call.denied(&error)),
+            Err(error) if is_denied("SET", &error) => return Err(call.handle_denial(&error)),
             reply => reply?,
         };
-        // What is no lock may be long, and a script does not return it.
-        if matches!(&reply, Reply::Text(value) if value.len() > LONGEST_VALUE) {
-            call.link.server(|server| server.distrust());
+        // `SET` with `GET` returns the key's existing value, which can be large if the key is not a lock.
+        // Switch to the script, which does not return the whole value, so that later attempts do not download
+        // it again.
+        if matches!(&reply, Reply::Text(value) if value.len() > MAX_LOCK_VALUE_LEN) {
+            call.link.server(|server| server.fall_back_to_full_scripts());
         }
-        Ok(reply.acquired_natively(request.token)?.naming(request.names_holder))
+        Ok(reply.acquired_natively(request.token)?.with_holder_if(request.names_holder))
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
@@ -205,7 +217,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
         let call = self.call(request.timeout, request.caller_enforces_timeout, None);
-        if call.link.server(|server| server.says(|it| it.denies_notes)) {
+        if call.link.server(|server| server.answer_matches(|answer| answer.denies_notes)) {
             return Err(BackendError::new(
                 BackendErrorKind::Rejected,
                 "the Redis user may not write notes; grant it access to the note keys",
@@ -216,11 +228,12 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
         let call = self.call(request.timeout, false, Some(request.resources));
-        let notes = request.notes && !call.link.server(|server| server.says(|it| it.denies_notes));
+        let notes =
+            request.notes && !call.link.server(|server| server.answer_matches(|answer| answer.denies_notes));
         let request = Inspect { notes, ..request };
         call.run(pin!(async {
             let reply = call.link.send(&mut Command::inspect(&request), None, &call.deadline).await?;
-            reply.key_states(&request).ok_or_else(|| call.unexpected())
+            reply.key_states(&request).ok_or_else(|| call.handle_unexpected_reply())
         }))
         .await
     }
@@ -262,7 +275,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     /// Redis user that may call `INFO`.
     fn uptime(&self) -> Result<Duration, BackendError> {
         let link = self.link();
-        let why_not = match (link.leads_to, link.is_given()) {
+        let why_not = match (link.leads_to, link.is_caller_managed()) {
             (_, true) => "over a caller-managed connection; open the node by its URL",
             (LeadsTo::Cluster, _) => "in a Cluster; use standalone servers",
             _ => return link.server(|server| server.uptime(now())),
@@ -272,5 +285,5 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     }
 }
 
-/// More than the value of any lock.
-const LONGEST_VALUE: usize = 1_000;
+/// An upper bound on the length of a lock's value, in bytes. A key with a longer value is not a lock.
+const MAX_LOCK_VALUE_LEN: usize = 1_000;

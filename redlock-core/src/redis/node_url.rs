@@ -1,4 +1,8 @@
-//! The rules for a node's URL: the public module `node_url`.
+//! Validates a server's URL before an adapter passes it to its client library. Client libraries silently
+//! ignore some parts of a URL, so a mistake could connect to the wrong database or as the wrong user.
+//! [`check`] splits the URL into its parts and compares them with the [`Scheme`]s that the adapter supports.
+//! The errors never quote the URL, because it may contain a password. The crate exports these items as the
+//! public module `node_url`.
 
 use crate::formatting::debug_as_display;
 
@@ -22,11 +26,11 @@ use crate::formatting::debug_as_display;
 ///
 /// Returns an [`InvalidUrl`] that describes the first problem found.
 pub fn check(url: &str, schemes: &[Scheme]) -> Result<(), InvalidUrl> {
-    let url = url.trim_matches(is_blank);
+    let url = url.trim_matches(is_space_or_control);
     let (scheme, rest) = url.split_once("://").ok_or(InvalidUrl::Scheme)?;
     let known = |known: &&Scheme| known.name.eq_ignore_ascii_case(scheme);
     let scheme = schemes.iter().find(known).ok_or(InvalidUrl::Scheme)?;
-    if rest.contains(is_blank) {
+    if rest.contains(is_space_or_control) {
         return Err(InvalidUrl::Unencoded);
     }
     let (rest, fragment) = split(rest, '#');
@@ -34,15 +38,16 @@ pub fn check(url: &str, schemes: &[Scheme]) -> Result<(), InvalidUrl> {
     let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let is_socket = scheme.path == Path::Socket;
     if !is_socket || !authority.is_empty() {
-        // A character that ends the authority comes before the `@` that ends the password.
-        let behind = [Some(path), query, fragment];
-        if behind.into_iter().flatten().any(|part| part.contains('@')) {
+        // An `@` after the authority suggests that the password contains an unencoded `/`, `?` or `#`, which
+        // ended the authority too early. Only a socket URL without an authority may contain an `@` there.
+        let after_authority = [Some(path), query, fragment];
+        if after_authority.into_iter().flatten().any(|part| part.contains('@')) {
             return Err(InvalidUrl::Unencoded);
         }
     }
-    let (login, address) = authority.rsplit_once('@').unwrap_or(("", authority));
-    match login.split_once(':') {
-        None if !login.is_empty() => return Err(InvalidUrl::NoPassword),
+    let (credentials, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+    match credentials.split_once(':') {
+        None if !credentials.is_empty() => return Err(InvalidUrl::NoPassword),
         Some((user, "")) if !["", "default"].contains(&user) => return Err(InvalidUrl::NoPassword),
         _ => {}
     }
@@ -186,6 +191,7 @@ pub enum OpenError {
 
 debug_as_display!(InvalidUrl, OpenError);
 
+/// Checks a `host` or `host:port` address. The host may be an IPv6 address in brackets.
 fn check_address(address: &str) -> Result<(), InvalidUrl> {
     let (host, port) = match address.find(']') {
         Some(end) if address.starts_with('[') => {
@@ -198,7 +204,7 @@ fn check_address(address: &str) -> Result<(), InvalidUrl> {
         return Err(InvalidUrl::Host);
     }
     match port {
-        Some(port) if number(port).is_none_or(|port| !(1..=u32::from(u16::MAX)).contains(&port)) => {
+        Some(port) if parse_digits(port).is_none_or(|port| !(1..=u32::from(u16::MAX)).contains(&port)) => {
             Err(InvalidUrl::Port)
         }
         _ => Ok(()),
@@ -209,18 +215,19 @@ fn check_path(path: &str, meaning: Path) -> Result<(), InvalidUrl> {
     match meaning {
         Path::Socket => Ok(()),
         _ if path.is_empty() || path == "/" => Ok(()),
-        Path::Database => number(&path[1..]).map(drop).ok_or(InvalidUrl::Database),
+        Path::Database => parse_digits(&path[1..]).map(drop).ok_or(InvalidUrl::Database),
         Path::None => Err(InvalidUrl::Path),
     }
 }
 
+/// Checks that the scheme supports every query parameter, and that only list parameters are repeated.
 fn check_query(query: &str, scheme: &Scheme) -> Result<(), InvalidUrl> {
     let names = || query.split('&').filter(|part| !part.is_empty()).map(|part| split(part, '=').0);
     for name in names() {
         if scheme.lists.contains(&name) {
             continue;
         }
-        let well_known = || WELL_KNOWN.into_iter().find(|known| *known == name);
+        let well_known = || WELL_KNOWN_PARAMETERS.into_iter().find(|known| *known == name);
         let known = scheme.parameters.iter().find(|known| **known == name);
         let known = known.ok_or_else(|| InvalidUrl::UnknownParameter(well_known()))?;
         if names().filter(|other| other == known).count() > 1 {
@@ -230,21 +237,23 @@ fn check_query(query: &str, scheme: &Scheme) -> Result<(), InvalidUrl> {
     Ok(())
 }
 
+/// Splits `text` at the first occurrence of `at`. The second part is `None` if `at` does not occur.
 fn split(text: &str, at: char) -> (&str, Option<&str>) {
-    text.split_once(at).map_or((text, None), |(before, behind)| (before, Some(behind)))
+    text.split_once(at).map_or((text, None), |(before, after)| (before, Some(after)))
 }
 
-/// Only digits, and few enough.
-fn number(text: &str) -> Option<u32> {
+/// Parses a decimal number that fits in a `u32`. Unlike `str::parse`, this function rejects a leading `+`.
+fn parse_digits(text: &str) -> Option<u32> {
     text.bytes().all(|digit| digit.is_ascii_digit()).then(|| text.parse().ok()).flatten()
 }
 
-fn is_blank(letter: char) -> bool {
-    letter.is_whitespace() || letter.is_control()
+fn is_space_or_control(character: char) -> bool {
+    character.is_whitespace() || character.is_control()
 }
 
-/// Words that people use in a query, which are therefore no part of a password.
-const WELL_KNOWN: [&str; 12] = [
+/// The parameter names that an error message may quote. These names are common in Redis URLs, so they are
+/// safe to print. Any other name could be a fragment of a password.
+const WELL_KNOWN_PARAMETERS: [&str; 12] = [
     "db",
     "database",
     "user",
@@ -295,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_invalid_part() {
+    fn invalid_urls_are_rejected_with_the_matching_error() {
         for (url, error) in [
             ("", InvalidUrl::Scheme),
             ("a:6379", InvalidUrl::Scheme),
@@ -309,7 +318,7 @@ mod tests {
             ("redis://u:p\tw@a", InvalidUrl::Unencoded),
             ("redis+unix://u:p/w@a/run/socket", InvalidUrl::Unencoded),
             ("redis://u@a", InvalidUrl::NoPassword),
-            // As from a variable that is not set.
+            // An empty password typically comes from an environment variable that is not set.
             ("redis://u:@a", InvalidUrl::NoPassword),
             ("redis+unix://u@a/run/socket", InvalidUrl::NoPassword),
             ("redis://", InvalidUrl::Host),
@@ -343,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_is_one_line_that_names_the_part() {
+    fn url_error_messages_name_the_invalid_part() {
         let text = |error: InvalidUrl| OpenError::from(error).to_string();
         let named = text(InvalidUrl::UnknownParameter(Some("db")));
         assert!(named.starts_with("invalid URL: the query contains the parameter `db`, which"), "{named}");

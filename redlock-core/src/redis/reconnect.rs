@@ -1,4 +1,7 @@
-//! When a connection to a node is replaced: the public module `reconnect`.
+//! Decides when a backend should replace its connection, and how long it must wait before it reconnects.
+//!
+//! [`Reconnect`] is a state machine that does no I/O and reads no clock. The backend reports connection
+//! attempts, replies and timeouts to it. The crate exports the type in the public module `reconnect`.
 
 use std::time::{Duration, Instant};
 
@@ -35,12 +38,14 @@ use std::time::{Duration, Instant};
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Reconnect {
-    /// When the last connection was started.
-    begun: Option<Instant>,
-    /// How long after that the next one may be started.
-    pause: Duration,
-    /// Since when requests have been given up, and none got a reply.
-    silent_since: Option<Instant>,
+    /// The start time of the latest connection attempt. It is in the future while that attempt waits for its
+    /// backoff.
+    last_attempt: Option<Instant>,
+    /// The current backoff, which is the minimum time from `last_attempt` to the start of the next attempt.
+    backoff: Duration,
+    /// When the backend first gave up on a request since the last reply. `None` means that the connection
+    /// shows no sign of being unresponsive.
+    unresponsive_since: Option<Instant>,
 }
 
 impl Reconnect {
@@ -59,37 +64,39 @@ impl Reconnect {
     /// process is paused.
     pub fn begin(&mut self, now: Instant) -> Duration {
         let delay = self.delay(now);
-        self.begun = Some(now + delay);
-        self.pause = (2 * self.pause).clamp(MIN_PAUSE, MAX_PAUSE);
-        self.silent_since = None;
+        self.last_attempt = Some(now + delay);
+        self.backoff = (2 * self.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
+        self.unresponsive_since = None;
         delay
     }
 
     /// Records that a new connection is ready. Requests that timed out earlier no longer make
     /// [`is_silent`](Self::is_silent) return `true`.
     pub fn connected(&mut self) {
-        self.silent_since = None;
+        self.unresponsive_since = None;
     }
 
     /// Records that a reply arrived on the current connection.
     pub fn answered(&mut self, now: Instant) {
-        self.answered_at(|| now);
+        self.answered_with_clock(|| now);
     }
 
-    /// As [`Reconnect::answered`]. The clock is read only while the connection is new.
-    pub(crate) fn answered_at(&mut self, now: impl FnOnce() -> Instant) {
-        self.silent_since = None;
-        // One reply is not enough: a server that closes after each reply would get a connection for each
-        // request.
-        if !self.pause.is_zero() && self.begun.is_some_and(|begun| now() >= begun + STEADY) {
-            self.pause = Duration::ZERO;
+    /// Records that a reply arrived on the current connection. Unlike [`Reconnect::answered`], this method
+    /// calls `now` only if there is a backoff to reset, so a stable connection does not read the clock for
+    /// every reply.
+    pub(crate) fn answered_with_clock(&mut self, now: impl FnOnce() -> Instant) {
+        self.unresponsive_since = None;
+        // Reset the backoff only once the connection has lasted for a while. If any reply reset it, a server
+        // that closes the connection after each reply would cause a reconnection for every request.
+        if !self.backoff.is_zero() && self.last_attempt.is_some_and(|begun| now() >= begun + STABLE_AGE) {
+            self.backoff = Duration::ZERO;
         }
     }
 
     /// Records that the backend stopped waiting for a reply on the current connection, usually after a
     /// timeout.
     pub fn given_up(&mut self, now: Instant) {
-        self.silent_since.get_or_insert(now);
+        self.unresponsive_since.get_or_insert(now);
     }
 
     /// Returns `true` if the current connection is unresponsive and should be replaced.
@@ -98,7 +105,7 @@ impl Reconnect {
     /// [`given_up`](Self::given_up). A connection that is merely idle is not unresponsive.
     #[must_use]
     pub fn is_silent(&self, now: Instant) -> bool {
-        self.silent_since.is_some_and(|since| now.saturating_duration_since(since) > MAX_SILENCE)
+        self.unresponsive_since.is_some_and(|since| now.saturating_duration_since(since) > UNRESPONSIVE_AFTER)
     }
 
     /// Returns `true` if the backoff has passed, so that a connection attempt could start immediately.
@@ -111,23 +118,30 @@ impl Reconnect {
         self.delay(now).is_zero()
     }
 
+    /// Returns how much of the backoff remains at `now`.
     fn delay(&self, now: Instant) -> Duration {
-        self.begun.map_or(Duration::ZERO, |begun| (begun + self.pause).saturating_duration_since(now))
+        self.last_attempt
+            .map_or(Duration::ZERO, |begun| (begun + self.backoff).saturating_duration_since(now))
     }
 }
 
-const MIN_PAUSE: Duration = Duration::from_millis(50);
-const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// A connection that still gets replies at this age counts as good.
-const STEADY: Duration = Duration::from_secs(1);
-const MAX_SILENCE: Duration = Duration::from_secs(2);
+/// The backoff after the first connection attempt. It doubles with each further attempt.
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+/// The upper limit of the backoff. It is short, so that clients find a restarted server quickly.
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
+/// The age at which a connection counts as stable. A reply on a connection that is at least this old resets
+/// the backoff.
+const STABLE_AGE: Duration = Duration::from_secs(1);
+/// How long a connection may go without any reply, after the backend has given up on a request, before it
+/// counts as unresponsive.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Any time will do.
-    #[allow(clippy::disallowed_methods, reason = "the start of a test's own time")]
+    /// Returns an arbitrary starting point. The tests depend only on offsets from this instant.
+    #[allow(clippy::disallowed_methods, reason = "the real clock is the only way to create an `Instant`")]
     fn some_time() -> Instant {
         Instant::now()
     }
@@ -137,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_given_up_while_connecting_does_not_count_against_the_connection() {
+    fn timeout_while_connecting_does_not_mark_the_new_connection_unresponsive() {
         let mut reconnect = Reconnect::new();
         let now = some_time();
         reconnect.begin(now);
@@ -149,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_connects_are_retried_after_growing_but_bounded_pauses() {
+    fn reconnect_backoff_doubles_up_to_a_limit() {
         let mut reconnect = Reconnect::new();
         let mut now = some_time();
         let delays: Vec<_> = (0..8)
@@ -163,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_alone_does_not_end_the_pauses_but_a_connection_that_served_does() {
+    fn backoff_resets_only_after_a_connection_has_worked_for_a_second() {
         let mut reconnect = Reconnect::new();
         let start = some_time();
         for number in 0..10 {
@@ -178,8 +192,9 @@ mod tests {
         assert_eq!(reconnect.begin(begun + ms(1_001)), ms(0));
     }
 
+    /// Also checks that a reply or a new connection attempt clears the earlier timeouts.
     #[test]
-    fn a_connection_is_silent_after_two_seconds_without_a_reply_and_the_next_one_starts_anew() {
+    fn connection_is_unresponsive_two_seconds_after_a_timeout_without_replies() {
         let mut reconnect = Reconnect::new();
         let start = some_time();
         reconnect.begin(start);
@@ -187,7 +202,7 @@ mod tests {
         reconnect.given_up(start + ms(10));
         reconnect.given_up(start + ms(1_900));
         reconnect.answered(start + ms(2_000));
-        assert!(!reconnect.is_silent(start + ms(5_000)), "an idle one is not silent");
+        assert!(!reconnect.is_silent(start + ms(5_000)), "an idle connection must not count as unresponsive");
         reconnect.given_up(start + ms(3_000));
         reconnect.given_up(start + ms(4_000));
         assert!(!reconnect.is_silent(start + ms(5_000)));

@@ -1,8 +1,11 @@
-//! What the replies to commands mean.
+//! Interprets the replies that a server sends to lock commands. An adapter converts its client library's
+//! reply into a [`Value`], and most requests then reduce that value to the simpler [`Reply`]. The methods of
+//! `Reply` turn it into a result, such as a vote or a fencing counter. A reply that does not fit its command
+//! is always an error, because it may have been meant for another request.
 
 use std::{fmt, num::NonZeroU64, time::Duration};
 
-use super::scripts::{NOTE_MARK, WHO};
+use super::scripts::{HELD_BY_PREFIX, NOTE_PREFIX};
 use crate::{
     backend::{
         AcquireReply, BackendError, BackendErrorKind, FencedReply, ReleaseReply,
@@ -14,7 +17,7 @@ use crate::{
 
 /// A raw reply from a server, as returned by [`ClientConnection::send`](super::ClientConnection::send).
 #[derive(Clone, PartialEq, Eq)]
-#[allow(clippy::exhaustive_enums, reason = "whoever makes one has to know each kind")]
+#[allow(clippy::exhaustive_enums, reason = "an adapter must know every variant to convert replies")]
 pub enum Value {
     /// A nil reply in RESP2, or a null in RESP3.
     Nil,
@@ -31,7 +34,7 @@ pub enum Value {
 }
 
 impl Value {
-    /// What a request reads of it.
+    /// Converts the value to a [`Reply`]. Arrays and errors become [`Reply::Other`].
     pub(super) fn into_reply(self) -> Reply {
         match self {
             Self::Nil => Reply::Nil,
@@ -41,7 +44,8 @@ impl Value {
         }
     }
 
-    /// What is stored at each of the keys, in a reply to [`Command::inspect`](super::Command::inspect).
+    /// Parses a reply to [`Command::inspect`](super::Command::inspect) into the state of each key. Returns
+    /// `None` unless the reply has exactly one well-formed entry for each requested key.
     pub(super) fn key_states(&self, request: &Inspect<'_>) -> Option<Vec<KeyState>> {
         let Self::Array(keys) = self else { return None };
         let state = |key: &Self| {
@@ -51,14 +55,14 @@ impl Value {
                 [value, Self::Number(ttl), note] if request.notes => (value, ttl, note),
                 _ => return None,
             };
-            Some(key_state(value.text()?, *ttl, note.text()?))
+            Some(key_state(value.as_optional_bytes()?, *ttl, note.as_optional_bytes()?))
         };
-        let is_whole = keys.len() == request.resources.iter().len();
-        is_whole.then(|| keys.iter().map(state).collect()).flatten()
+        let is_complete = keys.len() == request.resources.iter().len();
+        is_complete.then(|| keys.iter().map(state).collect()).flatten()
     }
 
-    /// A string of bytes, or nil.
-    fn text(&self) -> Option<Option<&[u8]>> {
+    /// Returns `Some(Some(bytes))` for a string, `Some(None)` for nil, and `None` for any other type.
+    fn as_optional_bytes(&self) -> Option<Option<&[u8]>> {
         match self {
             Self::Nil => Some(None),
             Self::Text(text) => Some(Some(text)),
@@ -85,7 +89,7 @@ impl fmt::Debug for Value {
 ///
 /// Pass error replies to [`classify`](super::classify) instead.
 #[derive(Clone, PartialEq, Eq)]
-#[allow(clippy::exhaustive_enums, reason = "whoever makes one has to know each kind")]
+#[allow(clippy::exhaustive_enums, reason = "an adapter must know every variant to convert replies")]
 pub enum Reply {
     /// A nil reply in RESP2, or a null in RESP3.
     Nil,
@@ -97,20 +101,21 @@ pub enum Reply {
     Other,
 }
 
-/// The replies that a command can have.
+/// The set of replies that are valid for a command. It is used to detect a reply that belongs to another
+/// request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
-    /// 1 or 0.
+    /// The integer 1 (success) or 0 (refusal).
     Vote,
-    /// A counter, or 0.
+    /// A fencing counter, or 0 for a refusal.
     Fenced,
-    /// 1, 0, or who holds a key.
+    /// The integer 1 or 0, or a refusal that identifies the lock's current holder.
     VoteOrHeldBy,
-    /// As [`Fenced`](Self::Fenced), or who holds a key.
+    /// A fencing counter, 0, or a refusal that identifies the lock's current holder.
     FencedOrHeldBy,
-    /// What a key holds.
+    /// A string or nil, such as the value of a key.
     Value,
-    /// Whoever sends the command reads the reply.
+    /// Any reply. The code that sends the command validates the reply itself.
     Any,
 }
 
@@ -163,19 +168,21 @@ impl Reply {
         }
     }
 
-    /// Who holds a key, where that is the reply.
+    /// Returns the start of the holder's lock token, if the reply is a refusal that identifies the holder.
     pub(super) fn held_by(&self) -> Option<HolderPrefix> {
         let Self::Text(text) = self else { return None };
-        let holder = text.strip_prefix(WHO.as_bytes())?;
+        let holder = text.strip_prefix(HELD_BY_PREFIX.as_bytes())?;
         (holder.len() <= Token::PREFIX_LEN).then(|| HolderPrefix::of(holder))
     }
 
-    /// The vote in the reply to a script that may name the holder.
+    /// Interprets the reply to an acquire script, which is either a plain vote or a refusal that identifies
+    /// the holder.
     pub(super) fn acquired(&self) -> Result<AcquireReply, BackendError> {
         self.held_by().map_or_else(|| self.vote(), |holder| Ok(AcquireReply::HeldBy(holder)))
     }
 
-    /// The vote in what a key held before a native acquire with this token.
+    /// Interprets the reply to a native acquire, where `SET` returns the key's previous value. The lock is
+    /// granted if the key did not exist or already held `token`.
     pub(super) fn acquired_natively(&self, token: &Token) -> Result<AcquireReply, BackendError> {
         match self {
             Self::Nil => Ok(AcquireReply::Granted),
@@ -185,7 +192,7 @@ impl Reply {
         }
     }
 
-    /// The meaning of a reply to a release.
+    /// Interprets the reply to a release: 1 if the lock token held every key, and 0 otherwise.
     pub(super) fn released(&self) -> Result<ReleaseReply, BackendError> {
         match self {
             Self::Number(1) => Ok(ReleaseReply::Removed),
@@ -217,7 +224,8 @@ impl fmt::Debug for Reply {
 }
 
 impl Shape {
-    pub(super) fn has(self, reply: &Reply) -> bool {
+    /// Returns whether `reply` is valid for a command that expects this shape.
+    pub(super) fn accepts(self, reply: &Reply) -> bool {
         match (self, reply) {
             (Self::Vote, reply) => reply.vote().is_ok(),
             (Self::VoteOrHeldBy, reply) => reply.acquired().is_ok(),
@@ -248,16 +256,19 @@ impl Shape {
 pub fn key_state(value: Option<&[u8]>, ttl: i64, note: Option<&[u8]>) -> KeyState {
     let Some(value) = value else { return KeyState::Free };
     let state = KeyState::held(value, u64::try_from(ttl).ok().map(Duration::from_millis));
-    match note.and_then(|note| note_of(value, note)) {
+    match note.and_then(|note| holders_note_text(value, note)) {
         Some(text) => state.with_note(text),
         None => state,
     }
 }
 
-/// The text of a note, if it is one of the holder with this value.
-fn note_of<'a>(value: &[u8], note: &'a [u8]) -> Option<&'a [u8]> {
+/// Returns the text of a stored note if the lock's current holder wrote the note.
+///
+/// `value` is the value of the lock's key. A note includes the start of its author's lock token, so a note
+/// that an earlier holder left behind does not match and results in `None`.
+fn holders_note_text<'a>(value: &[u8], note: &'a [u8]) -> Option<&'a [u8]> {
     let prefix = value.get(..Token::PREFIX_LEN)?;
-    note.strip_prefix(NOTE_MARK.as_bytes())?.strip_prefix(prefix)?.strip_prefix(b" ")
+    note.strip_prefix(NOTE_PREFIX.as_bytes())?.strip_prefix(prefix)?.strip_prefix(b" ")
 }
 
 #[cfg(test)]
@@ -265,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_and_zero_are_votes() {
+    fn only_one_and_zero_are_valid_votes() {
         assert_eq!(Reply::Number(1).vote().ok(), Some(AcquireReply::Granted));
         assert_eq!(Reply::Number(0).vote().ok(), Some(AcquireReply::Refused));
         for reply in
@@ -277,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_native_acquire_is_granted_where_the_key_held_nothing_or_the_own_token() {
+    fn native_acquire_is_granted_if_key_was_free_or_held_the_same_token() {
         let token: Token = "0123456789".repeat(4).parse().unwrap();
         let held = |value: &[u8]| Ok(AcquireReply::HeldBy(HolderPrefix::of(value)));
         for (reply, expected) in [
@@ -294,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fenced_reply_is_a_counter_or_zero() {
+    fn fenced_reply_must_be_zero_or_a_counter_in_range() {
         let read = |number| Reply::Number(number).fenced().map_err(|error| error.kind());
         let granted = |counter| Ok(FencedReply::Granted { counter: NonZeroU64::new(counter).unwrap() });
         assert_eq!(read(0), Ok(FencedReply::Refused));
@@ -309,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_printed_reply_has_no_token() {
+    fn reply_debug_output_hides_strings_that_may_contain_tokens() {
         assert_eq!(format!("{:?}", Reply::Text(b"0123".to_vec())), "Text(..)");
         let values = vec![Value::Text(b"0123".to_vec()), Value::Error("ERR 0123".to_owned())];
         assert_eq!(format!("{:?}", Value::Array(values)), "Array([Text(..), Error(..)])");
@@ -320,25 +331,25 @@ mod tests {
     }
 
     #[test]
-    fn an_inspection_without_one_state_per_key_is_no_reply() {
+    fn inspect_reply_must_have_one_entry_per_key() {
         let free = Value::Array(vec![Value::Nil, Value::Number(-2)]);
         let held = Value::Array(vec![text(b"ab"), Value::Number(5)]);
         let names = ["a", "b"].into();
         let request = Inspect::new(&names, Duration::from_secs(1));
-        for (keys, is_whole) in [
+        for (keys, is_complete) in [
             (vec![free.clone(), held.clone()], true),
             (vec![held.clone()], false),
             (vec![free.clone(), free.clone(), held], false),
             (vec![free, Value::Number(1)], false),
         ] {
             let states = Value::Array(keys.clone()).key_states(&request);
-            assert_eq!(states.map(|states| states.len()), is_whole.then_some(2), "{keys:?}");
+            assert_eq!(states.map(|states| states.len()), is_complete.then_some(2), "{keys:?}");
         }
         assert_eq!(Value::Nil.key_states(&request), None);
     }
 
     #[test]
-    fn a_note_is_read_if_and_only_if_it_was_requested() {
+    fn inspect_reply_must_include_notes_exactly_when_requested() {
         let name = "a".into();
         let keys = |parts: &[Value]| Value::Array(vec![Value::Array(parts.to_vec())]);
         let plain = keys(&[text(b"01234567"), Value::Number(5)]);
@@ -359,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_a_holder_and_a_remaining_ttl() {
+    fn key_state_reports_the_holder_and_remaining_ttl() {
         let held = |left| KeyState::held(b"ab", left);
         assert_eq!(key_state(None, -2, None), KeyState::Free);
         assert_eq!(key_state(Some(b"ab"), 5, None), held(Some(Duration::from_millis(5))));
@@ -367,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_note_is_shown_of_the_holder_only() {
+    fn key_state_ignores_notes_not_written_by_the_holder() {
         let held = KeyState::held(b"01234567", None);
         let state = |note: &[u8]| key_state(Some(b"01234567"), -1, Some(note));
         assert_eq!(state(b"note 01234567 who"), held.clone().with_note(b"who"));
@@ -376,7 +387,7 @@ mod tests {
             assert_eq!(state(other.as_bytes()), held, "{other}");
         }
         assert_eq!(key_state(None, -2, Some(b"note 01234567 who")), KeyState::Free);
-        // No token is that short.
+        // A value as short as "ab" cannot be a lock token, so its note is ignored even though it matches.
         assert_eq!(key_state(Some(b"ab"), -1, Some(b"note ab who")), KeyState::held(b"ab", None));
     }
 }

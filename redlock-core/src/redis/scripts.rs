@@ -1,27 +1,58 @@
-//! The scripts. Each runs at one instant, all or nothing.
+//! The Lua scripts that carry out lock requests on a server. The server runs each script atomically. Over a
+//! connection that the node opened itself, the node sends a script's text once with `EVAL`, and afterwards
+//! only its hash with `EVALSHA`. The comment of each script documents its `KEYS`, its `ARGV` and its reply.
+//! "Lock key" means the Redis key of a locked resource, and all TTLs are in milliseconds.
 //!
-//! Over a connection that a node makes itself, each is sent whole once, by `EVAL`, and then by its hash.
-//!
-//! The scripts whose names end in `_ONE` are variants for a lock on a single resource. They exist because they
-//! save the server CPU time. Each states its gain for a lock and its unlock, as `tests/script-cost` measures it.
+//! The scripts whose names end in `_ONE` are variants for a lock on a single resource. They exist because
+//! they save the server CPU time. The comment of each variant states the gain for one lock and its unlock, as
+//! measured by `tests/script-cost`.
 //!
 //! A script that votes for a lock must run a write command, even if it has nothing to change. A read-only
 //! replica then replies with an error. Otherwise the replica would vote with the keys that it has copied from
 //! its primary, and the primary would in effect have several votes. To acquire, the scripts use a `SET` whose
 //! condition is false. To extend, they use `PEXPIRE` with the key's remaining TTL, because a server that is
-//! out of memory still allows that.
+//! out of memory still allows that command.
+//!
+//! # How shared locks are stored
+//!
+//! While readers hold a resource, its lock key exists, so even a client that does not support shared locks
+//! sees the resource as held. The value of the lock key has one of two forms:
+//!
+//! * `(shared)END,TOKEN` if there is a single reader. `TOKEN` is the reader's lock token.
+//! * `(shared)END` once a second reader has joined. The readers' lock tokens are then in the reader set, a
+//!   sorted set in a separate key. Each reader's score is the time at which its lock expires.
+//!
+//! These times are in milliseconds since the first reader created the lock key. `END` is the time at which
+//! the lock key expires, which is the latest expiry of any reader. A script therefore needs no clock: it gets
+//! the current time by subtracting the lock key's remaining TTL from `END`.
+//!
+//! The `_SHARED` scripts all use these Lua variables:
+//!
+//! * `n` is the number of resources, and `readers` is the key of a resource's reader set.
+//! * `now` is the current time, and `last` is `END`.
+//! * `alone` is the single reader's lock token, or an empty string if the readers are in the reader set.
+//! * `ends` is the time at which the calling reader's lock expires.
 
-/// A script, and its SHA-1, by which a server knows it once it has run it.
+/// A Lua script, together with the hash that identifies it in `EVALSHA`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Script {
     pub(super) text: &'static str,
+    /// The SHA-1 of `text` in hexadecimal. Update it whenever the text changes; a unit test checks it.
     pub(super) hash: &'static str,
 }
 
-/// KEYS: the resources. ARGV: token, TTL in ms, and [`WHO`], if a refusal shall name the holder.
+/// Acquires an exclusive lock on all of the resources, or on none of them.
 ///
-/// `NX` leaves keys alone that already hold the token, so a second execution does not extend them. Readers
-/// are named only where nobody else is in the way.
+/// * KEYS: the lock keys.
+/// * ARGV: the lock token, the TTL, and optionally [`HELD_BY_PREFIX`].
+/// * Reply: 1 if every key now holds the lock token, or 0 if another client holds a key. If ARGV includes the
+///   prefix, a refusal is instead that prefix followed by the first 8 bytes of the held key's value.
+///
+/// `held_key` is the key that blocks the request, and `held` is the start of its value. If readers hold one
+/// key and a writer holds another, the script reports the writer.
+///
+/// The script is idempotent: `NX` skips keys that already hold the lock token, so running the same request
+/// twice does not extend the lock.
 pub(super) const ACQUIRE: Script = Script {
     hash: "3d672420f0bb1f8652bc4ffc356d60cb3821106e",
     text: "\
@@ -42,7 +73,10 @@ end
 return 1",
 };
 
-/// The variant of [`ACQUIRE`] for a single resource. The general script costs 12% more CPU time.
+/// The variant of [`ACQUIRE`] for a single resource, with the same KEYS, ARGV and reply. The general script
+/// costs 12% more CPU time.
+///
+/// `prefix` is the optional [`HELD_BY_PREFIX`], and `holder` is the lock key's current value.
 pub(super) const ACQUIRE_ONE: Script = Script {
     hash: "fc5e1c2286a36a1c4707c509c47c883902d67e46",
     text: "\
@@ -53,9 +87,14 @@ if holder == token then return 1 end
 return prefix and prefix .. string.sub(holder, 1, 8) or 0",
 };
 
-/// KEYS: the resources. ARGV: token, TTL in ms.
+/// Extends an exclusive lock, so that its keys live for at least the TTL.
 ///
-/// A key that already lives longer keeps its expiry, because a late extension must not shorten a newer one.
+/// * KEYS: the lock keys.
+/// * ARGV: the lock token and the TTL.
+/// * Reply: 1 if every key holds the lock token. Otherwise the script changes nothing and replies 0.
+///
+/// A key whose remaining TTL is already longer keeps its expiry, because a delayed request must not undo a
+/// newer extension.
 pub(super) const EXTEND: Script = Script {
     hash: "6fca350a2f14d476cc6ce3b8746064c258cdd739",
     text: "\
@@ -68,7 +107,8 @@ end
 return 1",
 };
 
-/// The variant of [`EXTEND`] for a single resource. The general script costs 4% more CPU time.
+/// The variant of [`EXTEND`] for a single resource, with the same KEYS, ARGV and reply. The general script
+/// costs 4% more CPU time.
 pub(super) const EXTEND_ONE: Script = Script {
     hash: "ada9175b720b8fc6a4cb8bd835ea7f7f30b1435c",
     text: "\
@@ -77,7 +117,11 @@ if redis.call('GET', key) ~= token then return 0 end
 return redis.call('PEXPIRE', key, math.max(redis.call('PTTL', key), ttl))",
 };
 
-/// Makes each key that holds the token expire within the TTL. KEYS: the resources. ARGV: token, TTL in ms.
+/// Shortens an exclusive lock, so that each key that holds the lock token expires within the TTL.
+///
+/// * KEYS: the lock keys.
+/// * ARGV: the lock token and the TTL.
+/// * Reply: 1 if every key holds the lock token, and 0 otherwise.
 pub(super) const SHORTEN: Script = Script {
     hash: "1a512b8e816d277b9171da47e53a954ecc6b2fcf",
     text: "\
@@ -89,10 +133,15 @@ end
 return reply",
 };
 
-/// KEYS: the resources. ARGV: token.
+/// Releases an exclusive lock by deleting each key that holds the lock token.
 ///
-/// When one key does not hold the token, those that do are removed all the same. An error (a key of another
-/// type) is the reply only after that.
+/// * KEYS: the lock keys.
+/// * ARGV: the lock token.
+/// * Reply: 1 if every key held the lock token, and 0 otherwise. If reading a key fails, for example because
+///   the key is not a string, the reply is that error.
+///
+/// One bad key must not prevent the release of the others. The script therefore reads with `pcall`, which
+/// returns an error as a table, and replies only after it has visited every key.
 pub(super) const RELEASE: Script = Script {
     hash: "f884e009f72bacc16e0fb5859cc5293636a3dc3b",
     text: "\
@@ -106,7 +155,8 @@ end
 return reply",
 };
 
-/// The variant of [`RELEASE`] for a single resource. The general script costs 4% more CPU time.
+/// The variant of [`RELEASE`] for a single resource, with the same KEYS, ARGV and reply. The general script
+/// costs 4% more CPU time.
 pub(super) const RELEASE_ONE: Script = Script {
     hash: "b6a796aa8d73bb4ce6e26afe648196d086a8d1f1",
     text: "\
@@ -116,7 +166,14 @@ end
 return 0",
 };
 
-/// KEYS: the resources. ARGV: the new token, TTL in ms, the old token.
+/// Transfers an exclusive lock to a new lock token, and makes its keys live for at least the TTL.
+///
+/// * KEYS: the lock keys.
+/// * ARGV: the new lock token, the TTL, and the old lock token.
+/// * Reply: 1 if every key held the old or the new lock token. Otherwise the script changes nothing and
+///   replies 0.
+///
+/// Accepting keys that already hold the new lock token makes it safe to repeat the request.
 pub(super) const REPLACE: Script = Script {
     hash: "1c5d2c034a0822dcc2e9e2dba5bc80fddf4b9ae6",
     text: "\
@@ -131,12 +188,31 @@ end
 return 1",
 };
 
-/// KEYS: the resources, then their counters. ARGV: token, TTL in ms, proposal, the counters' TTL in ms,
-/// which is 0 or left out where they live forever, and [`WHO`], as for [`ACQUIRE`].
+/// Acquires an exclusive lock, and advances the counters from which its fencing token is taken.
 ///
-/// Replies with the highest counter, and 0 for a refusal. Everything is checked before the first write. The
-/// numbers are at most 2^53 - 1, so that a double has them exactly, and `%.0f` prints all of their digits.
-/// Where the token is already stored but there is no counter any more, it counts: each grant has a number.
+/// * KEYS: the lock keys, followed by their fencing counters.
+/// * ARGV: the lock token, the TTL, the proposed counter value, the counters' TTL, and optionally
+///   [`HELD_BY_PREFIX`]. The counters never expire if their TTL is 0 or omitted.
+/// * Reply: the highest counter if every lock key now holds the lock token. A refusal has the same form as in
+///   [`ACQUIRE`]. The reply is a `FENCE` error if a key appears twice in KEYS, or if a counter is invalid or
+///   cannot be increased any further.
+///
+/// The script checks everything before it changes a key. It then sets all counters to the same new value: the
+/// proposal, capped at one second ahead of the server's wall clock in microseconds, but always higher than
+/// every old counter. A repeated request, which finds the lock token in every lock key, leaves the counters
+/// unchanged. If all counters have disappeared in the meantime, the script creates them again, because every
+/// grant must come with a counter.
+///
+/// Counters never exceed `2^53 - 1`, so that Lua's floating-point numbers represent them exactly. The format
+/// `%.0f` prints all of their digits.
+///
+/// The Lua variables are:
+///
+/// * `n` is the number of resources, and `seen` is the set of keys read so far.
+/// * `highest` is the highest stored counter, or 0 if no counter exists.
+/// * `free` is true if at least one lock key does not exist.
+/// * `held` is the start of the value of a lock key that another client holds.
+/// * `lives` is the counters' TTL, and is false or nil if they never expire.
 pub(super) const ACQUIRE_FENCED: Script = Script {
     hash: "e391bd71316aa3aef77eabb1820df87eeb717714",
     text: "\
@@ -169,7 +245,11 @@ for i = 1, n do redis.call('SET', KEYS[i], ARGV[1], 'NX', 'PX', ARGV[2]) end
 return counter",
 };
 
-/// The variant of [`ACQUIRE_FENCED`] for a single resource. The general script costs 7% more CPU time.
+/// The variant of [`ACQUIRE_FENCED`] for a single resource, with the same KEYS, ARGV and reply. The general
+/// script costs 7% more CPU time.
+///
+/// `holder` is the lock key's current value, `stored` is the counter's current value as a string, and
+/// `prefix` is the optional [`HELD_BY_PREFIX`].
 pub(super) const ACQUIRE_FENCED_ONE: Script = Script {
     hash: "3760262d1f598cb4a019c27913a793e70dfe9717",
     text: "\
@@ -198,12 +278,21 @@ redis.call('SET', key, token, 'NX', 'PX', ttl)
 return counter",
 };
 
-/// KEYS: the resources, then their counters. ARGV: token, fencing token, TTL in ms (0: the keys keep
-/// theirs), and the counters' TTL in ms, unless they live forever.
+/// Raises the fencing counters of a held lock to at least a given fencing token, and optionally extends the
+/// lock.
 ///
-/// Replies with the highest counter, and 0 for a refusal. A counter that is not lower gets its TTL anew: it
-/// has to outlive a lock that is extended for longer than that. A server whose memory is full allows this,
-/// but no `SET`.
+/// * KEYS: the lock keys, followed by their fencing counters.
+/// * ARGV: the lock token, the fencing token, the lock's TTL, and the counters' TTL. A lock TTL of 0 leaves
+///   the lock's expiry unchanged. The counters never expire if their TTL is omitted.
+/// * Reply: the highest counter afterwards, or 0 if a lock key does not hold the lock token. The reply is a
+///   `FENCE` error if a counter is invalid or the fencing token exceeds `2^53 - 1`.
+///
+/// The script renews a counter's TTL even if the counter is already high enough. Otherwise the counter could
+/// expire under a lock that is extended repeatedly. The renewal uses `PEXPIRE`, because a server that is out
+/// of memory allows that command but rejects `SET`.
+///
+/// `n` is the number of resources, `fence` is the fencing token, and `counters` holds the old counter values.
+/// `lives` is a key's TTL, for which `PTTL` returns -2 if the key is missing and -1 if it never expires.
 pub(super) const RAISE: Script = Script {
     hash: "41780a94f157e1308f86c4023a130874d3585d71",
     text: "\
@@ -237,7 +326,10 @@ end
 return highest",
 };
 
-/// The variant of [`RAISE`] for a single resource. The general script costs 4% more CPU time.
+/// The variant of [`RAISE`] for a single resource, with the same KEYS, ARGV and reply. The general script
+/// costs 4% more CPU time.
+///
+/// `fence` is the fencing token, and `stored` is the counter's current value as a string.
 pub(super) const RAISE_ONE: Script = Script {
     hash: "8a639d512335baf821124f979f846ec8235d2b33",
     text: "\
@@ -263,20 +355,23 @@ if ttl > 0 then redis.call('PEXPIRE', key, ttl) end
 return counter",
 };
 
-/// KEYS: the resources, their readers, and where it stands that new ones have to wait. ARGV: token, TTL in
-/// ms, and [`WHO`], if a refusal shall name the holder, or [`AGAIN`], if it puts back the keys of a reader,
-/// who waits for nobody.
+/// Acquires a shared lock, by adding the caller as a reader of all of the resources, or of none of them.
 ///
-/// Who has to wait for a call that waits for readers is refused by readers.
+/// * KEYS: the lock keys, followed by their reader sets, followed by their [`HOLD_BACK`] keys.
+/// * ARGV: the lock token, the TTL, and optionally either [`HELD_BY_PREFIX`] or [`RESTORE_FLAG`].
+/// * Reply: 1 if the caller is now a reader of every resource. A refusal has the same form as in [`ACQUIRE`].
 ///
-/// As long as anybody reads, the resource holds `(shared)END`: so it is held for every client, also for those
-/// that know no readers. For a reader that is alone, `,TOKEN` follows. Several are in the set beside it, each
-/// with its own end. An end is in ms since the first of them came, and that of the resource is when it
-/// expires: so the time is its end without its TTL.
+/// The script refuses the request if a writer holds a resource. It also refuses a new reader while a waiting
+/// writer has set the hold-back key, and then reports `(shared)` as the holder. A reader that restores lost
+/// keys is not a new reader, so the hold-back does not apply to it.
 ///
-/// The first statement of this script and of [`READ_NO_MORE`] does the same as the rest, for a reader that is
-/// alone: most are.
-pub(super) const READ: Script = Script {
+/// The first `if` is a fast path for the most common case, the first reader of a single resource. It has the
+/// same effect as the general code below it.
+///
+/// The module documentation describes the stored values and the common Lua variables. In addition, `again` is
+/// true if the reader restores its keys, and `to_join` holds the state of each resource that the caller does
+/// not hold yet.
+pub(super) const ACQUIRE_SHARED: Script = Script {
     hash: "f1b005a3d59919cfb0aba09dc90fd0419a2affb3",
     text: "\
 if #KEYS == 3 and not redis.call('GET', KEYS[1]) and redis.call('PTTL', KEYS[3]) <= 0 then
@@ -320,10 +415,20 @@ end
 return 1",
 };
 
-/// KEYS: the resources, and their readers. ARGV: token, TTL in ms, and the old token if this one replaces
-/// it. See [`READ`]. The first write is one that a server allows whose memory is full, and it allows the
-/// others then.
-pub(super) const READ_ON: Script = Script {
+/// Extends a reader's shared lock to at least the TTL, and optionally transfers it to a new lock token.
+///
+/// * KEYS: the lock keys, followed by their reader sets.
+/// * ARGV: the lock token and the TTL. For a transfer, that lock token is the new one, and the old lock token
+///   is the third argument.
+/// * Reply: 1 if the caller is still a reader of every resource. Otherwise the script changes nothing and
+///   replies 0.
+///
+/// The first write is a `PEXPIRE` that changes nothing. A server that is out of memory accepts that command,
+/// and once a script has written, the server accepts its other writes too.
+///
+/// The module documentation describes the stored values and the common Lua variables. In addition,
+/// `to_extend` holds each resource's state and the reader's new expiry time.
+pub(super) const EXTEND_SHARED: Script = Script {
     hash: "01d9478e6a47e4fb760d4bc402c8f0fe7115ed84",
     text: "\
 local n, token, old_token, to_extend = #KEYS / 2, ARGV[1], ARGV[3], {}
@@ -356,9 +461,15 @@ end
 return 1",
 };
 
-/// Makes one reader's hold expire within the TTL. The key then expires with whichever reader stays longest.
-/// KEYS: the resources, and their readers. ARGV: token, TTL in ms. [`READ`] describes what is stored.
-pub(super) const SHORTEN_READER: Script = Script {
+/// Shortens a reader's shared lock, so that it expires within the TTL. The lock key then expires together
+/// with whichever reader has the latest expiry.
+///
+/// * KEYS: the lock keys, followed by their reader sets.
+/// * ARGV: the lock token and the TTL.
+/// * Reply: 1 if the caller is still a reader of every resource, and 0 otherwise.
+///
+/// The module documentation describes the stored values and the Lua variables.
+pub(super) const SHORTEN_SHARED: Script = Script {
     hash: "ea568db252d9b00d07a932f695da74ad6f43ed90",
     text: "\
 local n, token, reply = #KEYS / 2, ARGV[1], 1
@@ -383,8 +494,20 @@ end
 return reply",
 };
 
-/// KEYS: the resources, and their readers. ARGV: token. See [`READ`]. What others hold is left as it is.
-pub(super) const READ_NO_MORE: Script = Script {
+/// Releases a reader's shared lock, without affecting other readers or a writer.
+///
+/// * KEYS: the lock keys, followed by their reader sets.
+/// * ARGV: the lock token.
+/// * Reply: 1 if the caller was still a reader of every resource, and 0 otherwise.
+///
+/// If the caller had the latest expiry, the script shortens the lock key's TTL to `new_last`, the latest
+/// expiry of the remaining readers. If no unexpired reader remains, the script deletes the lock key and the
+/// reader set.
+///
+/// The first `if` is a fast path for the most common case, the only reader of a single resource. It has the
+/// same effect as the general code below it. The module documentation describes the stored values and the
+/// other Lua variables.
+pub(super) const RELEASE_SHARED: Script = Script {
     hash: "5e235ca9abb3e25ecb337e8bc262aa594520cf23",
     text: "\
 if #KEYS == 2 and string.match(tostring(redis.pcall('GET', KEYS[1])), '^%(shared%)%d+,(.*)') == ARGV[1] then
@@ -415,8 +538,18 @@ end
 return reply",
 };
 
-/// KEYS: the resources, and where it stands that new readers have to wait. ARGV: for how long, in ms, and
-/// who waits for them. Of several, the one that waits last counts, and nobody ends the wait for another.
+/// Starts or cancels a hold-back, which blocks new readers so that they cannot starve a waiting writer.
+///
+/// * KEYS: the lock keys, followed by their hold-back keys. New readers are refused until such a key expires.
+/// * ARGV: the duration of the hold-back in milliseconds, or 0 to cancel it, and the waiting writer's token.
+///   The token is empty for an anonymous writer.
+/// * Reply: always 1.
+///
+/// The script starts a hold-back only on resources that currently have readers. If several writers wait, the
+/// hold-back that ends latest wins. A writer can cancel only a hold-back that stores its own token.
+///
+/// `sign` is the hold-back key, and `left` is its remaining TTL. A key without an expiry (-1) was not written
+/// by this script, so the script leaves it unchanged.
 pub(super) const HOLD_BACK: Script = Script {
     hash: "23759ce15c0d540a4ac6c017d3d6b6f31363577a",
     text: "\
@@ -434,12 +567,18 @@ end
 return 1",
 };
 
-/// The argument of a script that names who holds a key: its reply begins with it.
-pub(super) const WHO: &str = "held by ";
-/// The argument of [`READ`] for a reader whose keys are put back.
-pub(super) const AGAIN: &str = "again";
+/// The optional argument that asks an acquire script to identify the holder when it refuses a request. The
+/// script then replies with this prefix, followed by the first 8 bytes of the held key's value.
+pub(super) const HELD_BY_PREFIX: &str = "held by ";
+/// The optional argument that tells [`ACQUIRE_SHARED`] that an existing reader is restoring its lost keys.
+pub(super) const RESTORE_FLAG: &str = "again";
 
-/// KEYS: the resources. ARGV: how many bytes of a value to return.
+/// Reads the holder and the remaining TTL of each lock key, without changing anything.
+///
+/// * KEYS: the lock keys.
+/// * ARGV: the number of bytes to return from the start of each value.
+/// * Reply: an array with one entry for each key. An entry is an array of the start of the value (nil if the
+///   key does not exist) and the result of `PTTL`.
 pub(super) const INSPECT: Script = Script {
     hash: "14e8546cb524b4e2cbb763a3049d18d3f52d5faa",
     text: "\
@@ -451,9 +590,14 @@ end
 return reply",
 };
 
-/// As [`INSPECT`]. KEYS: the resources, then their notes. ARGV: also how many bytes of a note to return.
+/// Reads the holder, the remaining TTL and the note of each lock key, without changing anything.
 ///
-/// What another client has stored at a note's key, of whatever type, is no error.
+/// * KEYS: the lock keys, followed by the keys of their notes.
+/// * ARGV: the number of bytes to return from each lock key's value, and the number to return from each note.
+/// * Reply: the same array as from [`INSPECT`], with the note or nil as a third element in each entry.
+///
+/// Another client may have stored a value of any type in a note's key. The script reads that key with
+/// `pcall`, so that such a value results in nil instead of an error.
 pub(super) const INSPECT_WITH_NOTES: Script = Script {
     hash: "ec87b5cb9161cc006684d2a147e9acfcc53d0095",
     text: "\
@@ -466,12 +610,21 @@ end
 return reply",
 };
 
-/// KEYS: the resources, then their notes. ARGV: token, its prefix, and the text, unless the notes are
-/// removed. For a reader, token and prefix are the beginning of what [`READ`] stores.
+/// Writes or removes the notes of a lock. A note is a text that describes the lock's holder.
 ///
-/// A note is `note PREFIX TEXT`. What is stored at its key by somebody else stays: it may be a lock. A note
-/// expires with its resource, and so is not written where that never expires. The prefix decides which
-/// notes are removed: their resources may have been released already.
+/// * KEYS: the lock keys, followed by the keys of their notes.
+/// * ARGV: the lock token, its first 8 bytes, and the note's text. Without a text, the script removes the
+///   notes. For a shared lock, the first two arguments are both `(shared)`, the start of the lock key's
+///   value.
+/// * Reply: always 1.
+///
+/// A note is stored as `note PREFIX TEXT`, where `PREFIX` is the second argument. The Lua variable `mark` is
+/// the part before `TEXT`. The script never overwrites a value of any other form, because that value could be
+/// another client's lock.
+///
+/// The script writes a note only if the caller holds the lock key, and gives the note the same TTL. It writes
+/// no note for a lock key that never expires. To remove a note, the script checks only `mark` and not the
+/// lock key, because the lock may already have been released.
 pub(super) const ANNOTATE: Script = Script {
     hash: "152cc536e44483148ba4d078bbadf894a4cd170d",
     text: "\
@@ -491,13 +644,26 @@ end
 return 1",
 };
 
-/// What the value of a note begins with. The prefix of its holder's token follows.
-pub(super) const NOTE_MARK: &str = "note ";
+/// The start of every stored note. The first 8 bytes of the holder's lock token, a space and the text follow.
+pub(super) const NOTE_PREFIX: &str = "note ";
 
-/// KEYS: those of a request. ARGV: the key of a note. The reply has a line for each field, as in `INFO`, or
-/// [`REFUSED`] and why. One line each follows if the server has the native acquire, and takes hashes, and the
-/// user may call them, and if the user may not write notes. Redis 6.2 cannot tell, and takes one section at a
-/// time. What would be refused is not called, as the server would count or log it.
+/// Probes the server for its identity, role, uptime and settings, and for what the Redis user may do.
+///
+/// * KEYS: the lock keys of the request that the probe accompanies.
+/// * ARGV: the key of a note, which is used only to check the user's permissions.
+/// * Reply: a string with a `field:value` line for each selected field of `INFO`. If `INFO` is not available,
+///   the string starts with [`INFO_REFUSED_PREFIX`] and the reason instead.
+///
+/// The script appends each of these lines if it applies:
+///
+/// * `set:1` if the user may acquire a lock with `SET`, using `NX`, `GET` and `PX`.
+/// * `evalsha:1` if the user may call `EVALSHA`.
+/// * `no_notes:1` if the user may not write notes.
+///
+/// The Lua function `may` checks a permission without running the command, because the server would count or
+/// log a denied command. Redis 6.2 cannot check permissions, so there `may` returns nil and none of the three
+/// lines appear. The function `add` appends the fields of one `INFO` section, because Redis 6.2 accepts only
+/// one section for each call.
 pub(super) const SERVER_INFO: Script = Script {
     hash: "972d04094e9a51e7eb68887a9574222a05f89382",
     text: "\
@@ -529,22 +695,22 @@ if may('SET', ARGV[1], '') == false then reply = reply .. '\\nno_notes:1' end
 return reply",
 };
 
-/// What the reply of [`SERVER_INFO`] begins with where the server refuses `INFO` to the script.
-pub(super) const REFUSED: &str = "refused:";
+/// The start of the reply from [`SERVER_INFO`] if the server does not let the script call `INFO`.
+pub(super) const INFO_REFUSED_PREFIX: &str = "refused:";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn each_script_has_its_hash() {
+    fn stored_hashes_match_the_script_texts() {
         for Script { text, hash } in [
             ACQUIRE,
             ACQUIRE_ONE,
             EXTEND,
             EXTEND_ONE,
             SHORTEN,
-            SHORTEN_READER,
+            SHORTEN_SHARED,
             RELEASE,
             RELEASE_ONE,
             REPLACE,
@@ -552,9 +718,9 @@ mod tests {
             ACQUIRE_FENCED_ONE,
             RAISE,
             RAISE_ONE,
-            READ,
-            READ_ON,
-            READ_NO_MORE,
+            ACQUIRE_SHARED,
+            EXTEND_SHARED,
+            RELEASE_SHARED,
             HOLD_BACK,
             INSPECT,
             INSPECT_WITH_NOTES,

@@ -1,4 +1,7 @@
-//! The keys beside a resource's: of its counter, of its note, and of its readers.
+//! Names the extra Redis keys, called side keys, that belong to a resource. They store the resource's fencing
+//! counter, its holder's note, the readers of a shared lock, and a waiting writer's hold-back. Each name is
+//! derived from the resource's name with a hash tag, so that a Redis Cluster puts both keys in the same slot
+//! and one script can access them together.
 
 use std::fmt;
 
@@ -36,13 +39,17 @@ pub struct SideKey<'a> {
     kind: SideKind,
 }
 
-/// What is stored beside a resource.
+/// The kind of data that a side key stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum SideKind {
+    /// The counter from which fencing tokens are taken.
     Counter,
+    /// The text that describes the lock's holder.
     Note,
+    /// The sorted set of the readers that hold a shared lock.
     Readers,
-    Waits,
+    /// The marker with which a waiting writer blocks new readers.
+    HoldBack,
 }
 
 impl<'a> SideKey<'a> {
@@ -69,7 +76,7 @@ impl<'a> SideKey<'a> {
     /// an exclusive lock sets this key, so that new readers cannot starve the writer.
     #[must_use]
     pub fn waits(resource: &'a str) -> Self {
-        Self::new(resource, SideKind::Waits)
+        Self::new(resource, SideKind::HoldBack)
     }
 
     pub(super) fn new(resource: &'a str, kind: SideKind) -> Self {
@@ -81,18 +88,20 @@ impl<'a> SideKey<'a> {
     /// A client library can copy them straight into its buffer, which avoids allocating a `String`.
     #[must_use]
     pub fn parts(self) -> [&'a str; 3] {
-        // The ends differ, so a key of one form is none of the other.
-        let (behind_a_tag, within) = match self.kind {
+        // The two forms use different separators, `.` and `:`. Otherwise the resources `a` and `{a}` would
+        // have the same side keys.
+        let (plain_suffix, tag_closing_suffix) = match self.kind {
             SideKind::Counter => (".fence", "}:fence"),
             SideKind::Note => (".note", "}:note"),
             SideKind::Readers => (".read-locks", "}:read-locks"),
-            SideKind::Waits => (".read-waits", "}:read-waits"),
+            SideKind::HoldBack => (".read-waits", "}:read-waits"),
         };
         if self.resource.contains('}') {
-            ["", self.resource, behind_a_tag]
+            ["", self.resource, plain_suffix]
         } else {
-            // The whole name becomes the hash tag.
-            ["{", self.resource, within]
+            // Wrapping the whole name in braces makes it the hash tag, so the side key gets the same Cluster
+            // slot as the resource.
+            ["{", self.resource, tag_closing_suffix]
         }
     }
 }
@@ -116,11 +125,12 @@ mod tests {
 
     use super::*;
 
-    /// As the Cluster specification says: the CRC16 (XMODEM) of the hash tag, or else of the whole key.
+    /// Returns a key's slot according to the Redis Cluster specification. The slot is the CRC16 (XMODEM) of
+    /// the key's hash tag, or of the whole key if it has no hash tag.
     fn slot(key: &str) -> u16 {
         let hashed = key.find('{').and_then(|open| {
-            let behind = &key[open + 1..];
-            behind.find('}').filter(|close| *close > 0).map(|close| &behind[..close])
+            let after_open = &key[open + 1..];
+            after_open.find('}').filter(|close| *close > 0).map(|close| &after_open[..close])
         });
         let mut crc = 0_u16;
         for byte in hashed.unwrap_or(key).bytes() {
@@ -133,14 +143,15 @@ mod tests {
     }
 
     #[test]
-    fn the_slots_of_this_test_are_those_of_the_specification() {
+    fn slot_helper_matches_the_redis_cluster_specification() {
         assert_eq!(slot("123456789"), 0x31c3);
         assert_eq!(slot("foo"), 12_182);
         assert_eq!(slot("{foo}.bar"), slot("foo"));
-        assert_ne!(slot("bar{}{foo}"), slot("foo"), "only the first brace matters");
+        assert_ne!(slot("bar{}{foo}"), slot("foo"), "only the first opening brace can start a hash tag");
     }
 
-    /// Every name of up to six characters out of those that matter.
+    /// Returns every name of one to six characters that consists of braces, colons and the letter `a`. Braces
+    /// and colons are the characters that could be confused with the syntax of a side key.
     fn names() -> impl Iterator<Item = String> {
         let letters = ['{', '}', 'a', ':'];
         (1..=6_u32).flat_map(move |length| {
@@ -151,13 +162,15 @@ mod tests {
         })
     }
 
-    const KINDS: [SideKind; 4] = [SideKind::Counter, SideKind::Note, SideKind::Readers, SideKind::Waits];
+    const KINDS: [SideKind; 4] = [SideKind::Counter, SideKind::Note, SideKind::Readers, SideKind::HoldBack];
 
+    /// Names that contain a `}` but have no valid hash tag are a documented exception, so the test skips
+    /// them.
     #[test]
-    fn a_side_key_is_in_its_resources_slot_unless_the_name_has_a_brace_and_no_tag() {
+    fn side_keys_are_in_the_same_cluster_slot_as_their_resource() {
         let has_tag = |name: &str| {
             name.split_once('{')
-                .and_then(|(_, behind)| behind.split_once('}'))
+                .and_then(|(_, after_open)| after_open.split_once('}'))
                 .is_some_and(|(tag, _)| !tag.is_empty())
         };
         let mut exceptions = 0;
@@ -173,21 +186,21 @@ mod tests {
     }
 
     #[test]
-    fn no_two_resources_share_a_side_key_and_none_is_its_own() {
+    fn side_keys_never_collide_with_each_other_or_their_resource() {
         let mut keys: HashMap<String, (String, SideKind)> = HashMap::new();
-        // With what could be taken for the end of a key.
-        let ends = KINDS.into_iter().flat_map(|kind| {
-            let [_, _, within] = SideKey::new("a", kind).parts();
-            let name = &within[2..];
-            [":", ".", "}:", "}."].map(|joint| format!("{joint}{name}"))
+        // Also test resource names that end like a side key, because they are the most likely to collide.
+        let suffixes = KINDS.into_iter().flat_map(|kind| {
+            let [_, _, tag_closing_suffix] = SideKey::new("a", kind).parts();
+            let name = &tag_closing_suffix[2..];
+            [":", ".", "}:", "}."].map(|separator| format!("{separator}{name}"))
         });
-        let with_ends = ends.flat_map(|end| names().map(move |name| format!("{name}{end}")));
-        for name in names().chain(with_ends) {
+        let suffixed_names = suffixes.flat_map(|suffix| names().map(move |name| format!("{name}{suffix}")));
+        for name in names().chain(suffixed_names) {
             for kind in KINDS {
                 let key = SideKey::new(&name, kind).to_string();
                 assert_ne!(key, name);
                 if let Some(other) = keys.insert(key, (name.clone(), kind)) {
-                    assert_eq!(other, (name.clone(), kind), "one key");
+                    assert_eq!(other, (name.clone(), kind), "two different side keys have the same name");
                 }
             }
         }

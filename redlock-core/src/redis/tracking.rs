@@ -1,4 +1,6 @@
-//! Watching keys over a connection of a client library.
+//! Connects a [`Watcher`] to a client library, so that a node can receive release notifications. The adapter
+//! supplies a function that opens a RESP3 connection. This module sends `CLIENT TRACKING ON` over each new
+//! connection, and then reads keys with `GET` whenever the watcher requests it.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -35,19 +37,21 @@ pub struct Tracking<C> {
 }
 
 impl<C: ClientConnection> Tracking<C> {
+    /// Creates a watcher that opens its connections with these settings and enables tracking on each of them.
     pub(super) fn watcher(&self) -> Watcher {
         let connect = self.connect.clone();
-        let tracked = move |reports| -> BoxFuture<Result<Arc<dyn TrackedConnection>, BackendError>> {
-            let connecting = connect(reports);
-            Box::pin(async move {
-                let connection = Tracked(connecting.await.map_err(refused)?);
-                connection.turn_on().await?;
-                Ok(Arc::new(connection) as _)
-            })
-        };
+        let connect_and_track =
+            move |reports| -> BoxFuture<Result<Arc<dyn TrackedConnection>, BackendError>> {
+                let connecting = connect(reports);
+                Box::pin(async move {
+                    let connection = TrackingAdapter(connecting.await.map_err(reject_if_disconnected)?);
+                    connection.enable_tracking().await?;
+                    Ok(Arc::new(connection) as _)
+                })
+            };
         match self.reread {
-            Some(every) => Watcher::rereading(every, tracked),
-            None => Watcher::new(tracked),
+            Some(interval) => Watcher::rereading(interval, connect_and_track),
+            None => Watcher::new(connect_and_track),
         }
     }
 }
@@ -58,58 +62,69 @@ impl<C> fmt::Debug for Tracking<C> {
     }
 }
 
-struct Tracked<C>(C);
+/// A wrapper that implements [`TrackedConnection`] for a client library's connection.
+struct TrackingAdapter<C>(C);
 
-impl<C: ClientConnection> Tracked<C> {
-    /// In its default mode the server reports each key that the connection reads, once.
-    async fn turn_on(&self) -> Result<(), BackendError> {
-        match self.0.clone().send(C::pack(&Command::track()), SILENCE).await.map_err(refused)? {
+impl<C: ClientConnection> TrackingAdapter<C> {
+    /// Sends `CLIENT TRACKING ON`. In this default tracking mode, the server sends one invalidation message
+    /// for each key that the connection has read, when that key next changes.
+    async fn enable_tracking(&self) -> Result<(), BackendError> {
+        match self
+            .0
+            .clone()
+            .send(C::pack(&Command::enable_tracking()), REPLY_TIMEOUT)
+            .await
+            .map_err(reject_if_disconnected)?
+        {
             Value::Error(line) => Err(classify_setup(&line).into()),
             _ => Ok(()),
         }
     }
 }
 
-impl<C: ClientConnection> TrackedConnection for Tracked<C> {
+impl<C: ClientConnection> TrackedConnection for TrackingAdapter<C> {
     fn is_free(&self, name: Arc<str>) -> BoxFuture<Result<bool, BackendError>> {
         let mut connection = self.0.clone();
         Box::pin(async move {
             let packed = C::pack(&Command::get(&name.into()));
-            is_free(connection.send(packed, SILENCE).await?)
+            is_free(connection.send(packed, REPLY_TIMEOUT).await?)
         })
     }
 }
 
+/// Interprets the reply to `GET`, and returns `true` if the key does not exist.
 fn is_free(reply: Value) -> Result<bool, BackendError> {
     match reply {
         Value::Nil => Ok(true),
         Value::Text(_) => Ok(false),
-        // A value of another type is in the way of a lock, too.
+        // The key exists but is not a string, which also prevents a client from acquiring the lock.
         Value::Error(line) if line.starts_with("WRONGTYPE") => Ok(false),
         Value::Error(line) => Err(classify(&line).into()),
         _ => Err(Reply::unexpected()),
     }
 }
 
-/// Why there is no connection for watching. A server, or a proxy before it, that accepts a connection and
-/// closes it during its set-up has refused that.
-fn refused(error: BackendError) -> BackendError {
+/// Turns a disconnect during connection setup into a `Rejected` error, and returns other errors unchanged.
+///
+/// A server or proxy that accepts a connection but closes it during setup is refusing to provide
+/// notifications. The `Rejected` kind makes the watcher pause instead of reconnecting for every watch.
+fn reject_if_disconnected(error: BackendError) -> BackendError {
     if error.is_disconnected() {
         let message = "the server closed the connection for release notifications during setup";
-        return BackendError::new(BackendErrorKind::Rejected, message).because_of(&error);
+        return BackendError::new(BackendErrorKind::Rejected, message).caused_by(&error);
     }
     error
 }
 
-/// How long the server may take for a reply.
-const SILENCE: Duration = Duration::from_secs(2);
+/// The longest time to wait for the reply to `CLIENT TRACKING ON` or `GET`.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_free_only_when_the_server_says_that_nothing_is_there() {
+    fn key_counts_as_free_only_if_get_returns_nil() {
         let error = |line: &str| Value::Error(line.to_owned());
         for (reply, expected) in [
             (Value::Nil, Ok(true)),
@@ -125,9 +140,9 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_is_closed_during_its_set_up_is_refused_and_one_that_fails_is_not() {
+    fn disconnect_during_tracking_setup_counts_as_a_rejection() {
         let failed = BackendError::new(BackendErrorKind::Indeterminate, "connection failed");
-        assert_eq!(refused(failed.clone()).kind(), BackendErrorKind::Indeterminate);
-        assert_eq!(refused(failed.disconnected()).kind(), BackendErrorKind::Rejected);
+        assert_eq!(reject_if_disconnected(failed.clone()).kind(), BackendErrorKind::Indeterminate);
+        assert_eq!(reject_if_disconnected(failed.disconnected()).kind(), BackendErrorKind::Rejected);
     }
 }

@@ -1,4 +1,9 @@
-//! Watching keys over a connection of its own.
+//! Notifies waiting calls when a lock's keys become free, using the invalidation messages of Redis
+//! client-side caching. Each call registers a watch in the [`Watcher`]'s shared state and waits on a oneshot
+//! channel. A background task, the driver, owns a dedicated connection and reads the watched keys, which
+//! makes the server report their next change. The client library passes those messages to [`Reports`], which
+//! ends eager watches directly and wakes the driver to read the keys again. The first watch starts the
+//! driver, and the driver stops when its connection fails or has been idle for a while.
 
 use std::{
     fmt,
@@ -39,8 +44,10 @@ use crate::{
 /// unreachable, the watcher reconnects with the backoff of [`Reconnect`].
 pub struct Watcher {
     connect: Box<dyn Fn(Reports) -> Connecting + Send + Sync>,
-    reread: Option<Duration>,
-    state: Mutex<Subscription>,
+    /// The interval at which to read all watched keys again, in case an invalidation message was dropped.
+    /// `None` disables polling.
+    poll_interval: Option<Duration>,
+    state: Mutex<WatcherState>,
 }
 
 /// A connection with `CLIENT TRACKING` enabled, which a [`Watcher`] uses to read keys.
@@ -57,6 +64,7 @@ pub trait TrackedConnection: Send + Sync + 'static {
     fn is_free(&self, name: Arc<str>) -> BoxFuture<Result<bool, BackendError>>;
 }
 
+/// A future that opens a connection and enables tracking on it.
 type Connecting = BoxFuture<Result<Arc<dyn TrackedConnection>, BackendError>>;
 
 /// The handle through which a connection forwards the server's invalidation messages to its [`Watcher`].
@@ -65,28 +73,38 @@ type Connecting = BoxFuture<Result<Arc<dyn TrackedConnection>, BackendError>>;
 #[derive(Clone, Debug)]
 pub struct Reports {
     watcher: Weak<Watcher>,
+    /// The ID of the connection that this handle belongs to. Once the watcher has started a newer connection,
+    /// it ignores calls on this handle.
     connection: u64,
 }
 
+/// The state that the watches, the driver task and the [`Reports`] handles share.
 #[derive(Default)]
-struct Subscription {
+struct WatcherState {
+    /// The active watches, each with the channel on which its caller waits for the result.
     keys: WatchedKeys<Sender<Result<(), BackendError>>>,
     reconnect: Reconnect,
-    /// Until when watches are rejected, and why.
-    refused: Option<(Instant, BackendError)>,
-    /// Whether there is a task with a connection.
-    runs: bool,
-    /// The number of the last connection.
-    connection: u64,
-    is_lost: bool,
-    /// Since when nothing is watched, if so.
-    empty_since: Option<Instant>,
-    waker: Option<Waker>,
+    /// Set after the server has rejected a connection: the time until which new watches fail immediately, and
+    /// the error that they return.
+    rejection: Option<(Instant, BackendError)>,
+    /// Whether a driver task is running. If not, the next watch starts one.
+    driver_is_running: bool,
+    /// The ID of the newest connection, which increases with each connection attempt.
+    connection_id: u64,
+    /// Whether the client library has reported that the newest connection was lost.
+    connection_is_lost: bool,
+    /// The time at which the last watch ended. A new watch resets this field to `None`.
+    idle_since: Option<Instant>,
+    driver_waker: Option<Waker>,
 }
 
+/// What the driver task has to do next.
 enum Step {
+    /// Read these keys from the server.
     Read(Vec<Arc<str>>),
+    /// Fail all watches and stop, because the connection was lost.
     Lost,
+    /// Close the connection and stop, because there has been no watch for [`IDLE_TIMEOUT`].
     Idle,
 }
 
@@ -97,7 +115,7 @@ impl Watcher {
     /// reach the given [`Reports`]. The future that `connect` returns must finish within 2 s. It should
     /// return a [`BackendErrorKind::Rejected`] error if the server does not allow this client to watch keys.
     pub fn new(connect: impl Fn(Reports) -> Connecting + Send + Sync + 'static) -> Self {
-        Self::with(Box::new(connect), None)
+        Self::with_poll_interval(Box::new(connect), None)
     }
 
     /// Creates a watcher that also polls the watched keys at the interval `every`.
@@ -108,11 +126,14 @@ impl Watcher {
         every: Duration,
         connect: impl Fn(Reports) -> Connecting + Send + Sync + 'static,
     ) -> Self {
-        Self::with(Box::new(connect), Some(every))
+        Self::with_poll_interval(Box::new(connect), Some(every))
     }
 
-    fn with(connect: Box<dyn Fn(Reports) -> Connecting + Send + Sync>, reread: Option<Duration>) -> Self {
-        Self { connect, reread, state: Mutex::default() }
+    fn with_poll_interval(
+        connect: Box<dyn Fn(Reports) -> Connecting + Send + Sync>,
+        poll_interval: Option<Duration>,
+    ) -> Self {
+        Self { connect, poll_interval, state: Mutex::default() }
     }
 
     /// Waits until the requested keys are released or expire, or returns without waiting for a change if they
@@ -136,45 +157,49 @@ impl Watcher {
         request: Watch<'_>,
     ) -> Result<(), BackendError> {
         let timeout = runtime.sleep(request.timeout);
-        let (sender, ended) = oneshot::channel();
-        let (number, driver) = {
+        let (sender, receiver) = oneshot::channel();
+        let (watch_id, new_connection) = {
             let now = runtime.now();
             let mut state = self.state();
-            if let Some((until, error)) = &state.refused
+            if let Some((until, error)) = &state.rejection
                 && now < *until
             {
                 return Err(error.clone());
             }
-            let signs = request.shared.then(|| {
+            // A reader waits for a writer's hold-back to end, so it watches the hold-back keys instead of the
+            // lock's keys.
+            let hold_back_keys = request.shared.then(|| {
                 request.resources.iter().map(|name| SideKey::waits(name).to_string()).collect::<Resources>()
             });
-            let number = state.keys.add(signs.as_ref().unwrap_or(request.resources), request.eager, sender);
-            state.empty_since = None;
-            let driver = (!state.runs).then(|| state.begin(now));
-            (number, driver)
+            let watch_id =
+                state.keys.add(hold_back_keys.as_ref().unwrap_or(request.resources), request.eager, sender);
+            state.idle_since = None;
+            let new_connection = (!state.driver_is_running).then(|| state.begin_connection(now));
+            (watch_id, new_connection)
         };
-        // Without the lock: a runtime that shuts down drops the task on the spot.
-        match driver {
-            Some((delay, connection)) => {
-                let driver = Driver { watcher: self.clone(), runtime: runtime.clone(), connection };
+        // Spawn only after unlocking the mutex. A runtime that is shutting down drops the task immediately,
+        // and dropping a `Driver` locks the same mutex, which would deadlock.
+        match new_connection {
+            Some((delay, connection_id)) => {
+                let driver = Driver { watcher: self.clone(), runtime: runtime.clone(), connection_id };
                 runtime.spawn(Box::pin(driver.run(delay)));
             }
-            None => self.wake(),
+            None => self.wake_driver(),
         }
-        let _watching = Watching { watcher: self, runtime, number };
-        match select(ended, timeout).await {
-            Either::Left((ended, _)) => ended.unwrap_or_else(|_| Err(lost())),
+        let _guard = WatchGuard { watcher: self, runtime, watch_id };
+        match select(receiver, timeout).await {
+            Either::Left((result, _)) => result.unwrap_or_else(|_| Err(connection_lost_error())),
             Either::Right(_) => Err(BackendError::timed_out(request.timeout)),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, Subscription> {
+    fn state(&self) -> MutexGuard<'_, WatcherState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wake(&self) {
-        let waker = self.state().waker.take();
-        waker.into_iter().for_each(Waker::wake);
+    fn wake_driver(&self) {
+        let driver_waker = self.state().driver_waker.take();
+        driver_waker.into_iter().for_each(Waker::wake);
     }
 }
 
@@ -187,9 +212,9 @@ impl fmt::Debug for Watcher {
 impl Reports {
     /// Tells the watcher that the server has sent an invalidation message for the key `name`.
     pub fn changed(&self, name: &[u8]) {
-        // Names of locks are text, so this is another's.
+        // Lock names are always valid UTF-8, so no watch can be waiting for any other key.
         let Ok(name) = std::str::from_utf8(name) else { return };
-        self.report(|state| state.keys.changed(name));
+        self.update_state(|state| state.keys.invalidate(name));
     }
 
     /// Tells the watcher that any key may have changed.
@@ -197,65 +222,69 @@ impl Reports {
     /// Call this method when the server invalidates all keys, as it does after `FLUSHALL`. Also call it if
     /// the client library has dropped messages.
     pub fn all_changed(&self) {
-        self.report(|state| {
-            state.keys.all_changed();
+        self.update_state(|state| {
+            state.keys.invalidate_all();
             Vec::new()
         });
     }
 
     /// Tells the watcher that the connection was lost. Later calls on this handle have no effect.
     pub fn lost(&self) {
-        self.report(|state| {
-            state.is_lost = true;
+        self.update_state(|state| {
+            state.connection_is_lost = true;
             Vec::new()
         });
     }
 
-    /// `note` returns the watches that end at once.
-    fn report(&self, note: impl FnOnce(&mut Subscription) -> Vec<Sender<Result<(), BackendError>>>) {
+    /// Applies `update` to the watcher's state, completes the watches that `update` returns, and wakes the
+    /// driver if it has work. Does nothing if the watcher has been dropped or has started a newer connection.
+    fn update_state(&self, update: impl FnOnce(&mut WatcherState) -> Vec<Sender<Result<(), BackendError>>>) {
         let Some(watcher) = self.watcher.upgrade() else { return };
         let mut state = watcher.state();
-        if state.connection == self.connection {
-            let ended = note(&mut state);
-            // The others go first: the task has nothing to do when all who watched the key are eager.
-            let waker = if state.has_work() { state.waker.take() } else { None };
+        if state.connection_id == self.connection {
+            let ended = update(&mut state);
+            // Complete the watches first, and wake the driver only if it has work. If all watches of the key
+            // were eager, they have now ended, and the driver does not need to read the key.
+            let driver_waker = if state.has_work() { state.driver_waker.take() } else { None };
             drop(state);
-            ended.into_iter().for_each(|ended| drop(ended.send(Ok(()))));
-            waker.into_iter().for_each(Waker::wake);
+            ended.into_iter().for_each(|sender| drop(sender.send(Ok(()))));
+            driver_waker.into_iter().for_each(Waker::wake);
         }
     }
 }
 
-impl Subscription {
-    /// Begins another connection: after which delay, and its number.
-    fn begin(&mut self, now: Instant) -> (Duration, u64) {
-        self.runs = true;
-        self.is_lost = false;
-        self.connection += 1;
-        (self.reconnect.begin(now), self.connection)
+impl WatcherState {
+    /// Records that a new driver is starting. Returns how long the driver must wait before it connects, and
+    /// the ID of its connection.
+    fn begin_connection(&mut self, now: Instant) -> (Duration, u64) {
+        self.driver_is_running = true;
+        self.connection_is_lost = false;
+        self.connection_id += 1;
+        (self.reconnect.begin(now), self.connection_id)
     }
 
-    /// Whether the task with the connection has to be woken. That nothing is watched any more, it notices by
-    /// itself.
+    /// Returns whether the driver must be woken, because the connection was lost or a key has to be read. The
+    /// end of the last watch needs no wake-up, because the driver's idle timer detects it.
     fn has_work(&self) -> bool {
-        self.is_lost || self.keys.has_unread()
+        self.connection_is_lost || self.keys.has_unread()
     }
 }
 
-/// A watch under way. When it is dropped, the keys that only it waited for are forgotten.
-struct Watching<'a> {
+/// A guard that unregisters a watch when the call completes, times out or is cancelled. If no other watch
+/// remains, the guard also starts the connection's idle period.
+struct WatchGuard<'a> {
     watcher: &'a Watcher,
     runtime: &'a Arc<dyn Runtime>,
-    number: u64,
+    watch_id: u64,
 }
 
-impl Drop for Watching<'_> {
+impl Drop for WatchGuard<'_> {
     fn drop(&mut self) {
         let sender = {
             let mut state = self.watcher.state();
-            let sender = state.keys.remove(self.number);
+            let sender = state.keys.remove(self.watch_id);
             if state.keys.is_empty() {
-                state.empty_since = Some(self.runtime.now());
+                state.idle_since = Some(self.runtime.now());
             }
             sender
         };
@@ -263,14 +292,17 @@ impl Drop for Watching<'_> {
     }
 }
 
-/// The task with the connection. When it ends, or is dropped with its runtime, so do the watches.
+/// The background task that owns the connection and reads the watched keys. If the connection fails, or the
+/// runtime drops the task, all active watches fail.
 struct Driver {
     watcher: Arc<Watcher>,
     runtime: Arc<dyn Runtime>,
-    connection: u64,
+    connection_id: u64,
 }
 
 impl Driver {
+    /// Waits for the reconnect backoff `delay`, and then runs the connection. If the connection fails, passes
+    /// the error to all active watches.
     async fn run(self, delay: Duration) {
         if !delay.is_zero() {
             self.runtime.sleep(delay).await;
@@ -279,77 +311,91 @@ impl Driver {
         let ended = {
             let mut state = self.watcher.state();
             if error.kind() == BackendErrorKind::Rejected {
-                state.refused = Some((self.runtime.now() + REFUSED, error.clone()));
+                state.rejection = Some((self.runtime.now() + REJECTION_BACKOFF, error.clone()));
             }
-            state.runs = false;
+            state.driver_is_running = false;
             state.keys.end_all()
         };
-        ended.into_iter().for_each(|ended| drop(ended.send(Err(error.clone()))));
+        ended.into_iter().for_each(|sender| drop(sender.send(Err(error.clone()))));
     }
 
-    /// Reads what is to be read, until nothing is watched any more.
+    /// Connects, and then reads keys whenever the watches need it. Returns `Ok` once the connection has been
+    /// idle for [`IDLE_TIMEOUT`], or an error if the connection fails.
     async fn drive(&self) -> Result<(), BackendError> {
-        let reports = Reports { watcher: Arc::downgrade(&self.watcher), connection: self.connection };
-        let connection = self.in_time((self.watcher.connect)(reports)).await??;
+        let reports = Reports { watcher: Arc::downgrade(&self.watcher), connection: self.connection_id };
+        let connection = self.with_reply_timeout((self.watcher.connect)(reports)).await??;
         self.watcher.state().reconnect.connected();
         loop {
-            let names = match self.next().await {
+            let names = match self.next_step().await {
                 Step::Read(names) => names,
-                Step::Lost => return Err(lost()),
+                Step::Lost => return Err(connection_lost_error()),
                 Step::Idle => return Ok(()),
             };
-            let asked = names.iter().map(|name| connection.is_free(name.clone()));
-            let answers = self.in_time(join_all(asked)).await?;
+            let reads = names.iter().map(|name| connection.is_free(name.clone()));
+            let replies = self.with_reply_timeout(join_all(reads)).await?;
             self.watcher.state().reconnect.answered(self.runtime.now());
-            for (name, answer) in names.iter().zip(answers) {
-                let (answer, ended) = match answer {
-                    Ok(is_free) => (Ok(()), self.watcher.state().keys.read(name, is_free)),
+            for (name, result) in names.iter().zip(replies) {
+                let (result, ended) = match result {
+                    Ok(is_free) => (Ok(()), self.watcher.state().keys.record_reply(name, is_free)),
                     Err(error) if error.kind() == BackendErrorKind::Rejected => {
-                        (Err(error), self.watcher.state().keys.give_up(name))
+                        (Err(error), self.watcher.state().keys.end_watches_of(name))
                     }
                     Err(error) => return Err(error),
                 };
-                ended.into_iter().for_each(|ended| drop(ended.send(answer.clone())));
+                ended.into_iter().for_each(|sender| drop(sender.send(result.clone())));
             }
         }
     }
 
-    async fn in_time<T>(&self, answer: impl Future<Output = T>) -> Result<T, BackendError> {
-        within(&*self.runtime, SILENCE, answer).await.ok_or_else(|| BackendError::timed_out(SILENCE))
+    /// Waits for `future`, or returns a timeout error after [`REPLY_TIMEOUT`].
+    async fn with_reply_timeout<T>(&self, future: impl Future<Output = T>) -> Result<T, BackendError> {
+        within(&*self.runtime, REPLY_TIMEOUT, future)
+            .await
+            .ok_or_else(|| BackendError::timed_out(REPLY_TIMEOUT))
     }
 
-    async fn next(&self) -> Step {
-        let (mut idle, mut reread) = (None, self.watcher.reread.map(|every| self.runtime.sleep(every)));
+    /// Waits until there are keys to read, the connection is lost, or the idle timeout expires.
+    async fn next_step(&self) -> Step {
+        let (mut idle_timer, mut poll_timer) =
+            (None, self.watcher.poll_interval.map(|interval| self.runtime.sleep(interval)));
         poll_fn(|cx| {
             let mut state = self.watcher.state();
-            state.waker = Some(cx.waker().clone());
-            if state.is_lost {
+            state.driver_waker = Some(cx.waker().clone());
+            if state.connection_is_lost {
                 return Poll::Ready(Step::Lost);
             }
             if !state.keys.is_empty()
-                && let Some(every) = &mut reread
-                && every.as_mut().poll(cx).is_ready()
+                && let Some(timer) = &mut poll_timer
+                && timer.as_mut().poll(cx).is_ready()
             {
-                reread = None;
-                state.keys.all_changed();
+                poll_timer = None;
+                state.keys.invalidate_all();
             }
-            let names = state.keys.take_unread(BATCH);
+            let names = state.keys.take_unread(MAX_READS_PER_BATCH);
             if !names.is_empty() {
                 return Poll::Ready(Step::Read(names));
             }
-            // It runs on while keys are watched, so that a watch that ends need not wake this task.
-            while idle.get_or_insert_with(|| self.runtime.sleep(IDLE)).as_mut().poll(cx).is_ready() {
+            // The idle timer keeps running even while there are watches, so that the last watch does not have
+            // to wake this task when it ends. Each time the timer fires, check how long the connection has
+            // really been idle.
+            while idle_timer
+                .get_or_insert_with(|| self.runtime.sleep(IDLE_TIMEOUT))
+                .as_mut()
+                .poll(cx)
+                .is_ready()
+            {
                 let now = self.runtime.now();
-                let left = match state.empty_since.filter(|_| state.keys.is_empty()) {
-                    Some(since) => IDLE.saturating_sub(now.saturating_duration_since(since)),
-                    None => IDLE,
+                let remaining = match state.idle_since.filter(|_| state.keys.is_empty()) {
+                    Some(since) => IDLE_TIMEOUT.saturating_sub(now.saturating_duration_since(since)),
+                    None => IDLE_TIMEOUT,
                 };
-                if left.is_zero() {
-                    // Under the lock, so that the next watch begins another.
-                    state.runs = false;
+                if remaining.is_zero() {
+                    // Clear the flag before unlocking the mutex. Otherwise a new watch could rely on this
+                    // driver, which is about to stop, instead of starting a new driver.
+                    state.driver_is_running = false;
                     return Poll::Ready(Step::Idle);
                 }
-                idle = Some(self.runtime.sleep(left));
+                idle_timer = Some(self.runtime.sleep(remaining));
             }
             Poll::Pending
         })
@@ -358,32 +404,33 @@ impl Driver {
 }
 
 impl Drop for Driver {
-    /// After its end, another may have begun already.
+    /// Fails the active watches if the task is dropped before it finishes, as when its runtime shuts down. A
+    /// driver that has finished must leave the state alone, because a newer driver may already be running.
     fn drop(&mut self) {
         let ended = {
             let mut state = self.watcher.state();
-            if !state.runs || state.connection != self.connection {
+            if !state.driver_is_running || state.connection_id != self.connection_id {
                 return;
             }
-            state.runs = false;
+            state.driver_is_running = false;
             state.keys.end_all()
         };
         drop(ended);
     }
 }
 
-fn lost() -> BackendError {
+fn connection_lost_error() -> BackendError {
     BackendError::new(BackendErrorKind::Indeterminate, "the connection for release notifications was lost")
 }
 
-/// How long a connection without a watch is kept.
-const IDLE: Duration = Duration::from_secs(10);
-/// For how long a server that refuses is not asked again.
-const REFUSED: Duration = Duration::from_secs(30);
-/// How long the server may take for an answer before the connection counts as lost.
-const SILENCE: Duration = Duration::from_secs(2);
-/// How many keys are read at once.
-const BATCH: usize = 256;
+/// How long the driver keeps its connection open after the last watch has ended.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long new watches fail immediately, without connecting, after the server has rejected a connection.
+const REJECTION_BACKOFF: Duration = Duration::from_secs(30);
+/// The longest time that connecting or a batch of reads may take before the driver abandons the connection.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The largest number of reads that the driver has in flight at once.
+const MAX_READS_PER_BATCH: usize = 256;
 
 #[cfg(test)]
 mod tests;

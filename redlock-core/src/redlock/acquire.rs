@@ -1,53 +1,63 @@
-//! The algorithm.
+//! The Redlock algorithm for acquiring a lock.
+//!
+//! [`attempt`] makes one attempt, following the five steps of the published algorithm. [`acquire`] repeats
+//! attempts until one succeeds or the call gives up, and leaves all waiting between them to [`Waiting`].
 
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    acquire_params::Terms,
-    error::{Error, LostRound},
+    acquire_params::AcquireParams,
+    error::{Error, FailedRound},
     lock::Lock,
     manager::Manager,
-    round::{AcquireRound, Bounds, Rollback, WonRound, nodes::Nodes},
+    round::{AcquireRound, Bounds, Rollback, SuccessfulRound, nodes::Nodes},
     runtime::box_cold,
     waiting::Waiting,
 };
 
-/// Redlock: attempts, until one has the lock or none is left.
-pub(crate) async fn acquire(manager: &Manager, terms: &Terms) -> Result<Lock, Error> {
-    // Declared before the attempts, and so dropped after them: the releases of one that is cancelled go out
-    // before the next call has its turn.
-    let mut waiting = Waiting::for_turn(manager, terms).await?;
+/// Makes attempts until the call acquires the lock, or runs out of retries or time.
+pub(crate) async fn acquire(manager: &Manager, params: &AcquireParams) -> Result<Lock, Error> {
+    // `waiting` is declared before the attempt's future, so it is dropped after that future. If the call is
+    // cancelled, its keys are therefore released before the next call in the queue gets its turn.
+    let mut waiting = Waiting::for_turn(manager, params).await?;
     loop {
-        for release in manager.nodes.releases_ahead_of(&terms.resources) {
+        // If an earlier unlock failed, this manager's own keys may still block the attempt, so release them
+        // first.
+        for release in manager.nodes.releases_ahead_of(&params.resources) {
             release.start().await;
         }
-        match attempt(&manager.nodes, terms, waiting.begin()).await {
+        match attempt(&manager.nodes, params, waiting.begin_attempt()).await {
             Ok(won) => {
-                let ticket = waiting.won(won.took);
-                let lock = Lock::new(&manager.nodes, won, terms.ttl, &terms.hold, ticket);
+                let ticket = waiting.record_acquired(won.took);
+                let lock = Lock::new(&manager.nodes, won, params.ttl, &params.hold, ticket);
+                // If this call was blocking new readers while it waited, it no longer needs to.
                 waiting.hold_readers_back(Duration::ZERO).await;
-                return Ok(lock.after(waiting.attempts.made - 1).annotated().await);
+                return Ok(lock.with_earlier_attempts(waiting.attempts.made - 1).with_note_sent().await);
             }
-            Err((rollback, lost)) => box_cold(waiting.until_next(rollback, lost)).await?,
+            Err((rollback, failed)) => box_cold(waiting.until_next_attempt(rollback, failed)).await?,
         }
     }
 }
 
-/// One attempt, in the five steps of the algorithm.
+/// Makes one attempt to acquire the lock. If the attempt fails, returns the rollback that removes its keys,
+/// together with the reason for the failure.
 async fn attempt(
     nodes: &Arc<Nodes>,
-    terms: &Terms,
+    params: &AcquireParams,
     bounds: Bounds,
-) -> Result<WonRound, (Rollback, LostRound)> {
-    // 1. The time before the first request: each key lives for its TTL from here, less the drift of clocks.
+) -> Result<SuccessfulRound, (Rollback, FailedRound)> {
+    // 1. Read the clock before sending any request. The lock is valid from this instant for its TTL, minus
+    // the allowance for clock drift.
     let start = nodes.now();
-    let valid_until = start + terms.hold.limit(nodes.drift().validity(terms.asked));
-    // 2. All nodes are asked at once, with a token that no other attempt has.
-    let mut round = AcquireRound::new(nodes, terms.claim(nodes), terms.fenced, bounds);
-    // 3. and 4. A majority has to grant it while it is valid, and to agree on a fencing token if one is wanted.
+    let valid_until = start + params.hold.cap_validity(nodes.drift().validity(params.key_ttl));
+    // 2. Send the request to all nodes concurrently, with a lock token that is unique to this attempt.
+    let mut round = AcquireRound::new(nodes, params.claim(nodes), params.fenced, bounds);
+    // 3. and 4. The attempt succeeds if a majority grants the lock before its validity ends. For a fenced
+    // lock, the nodes must also agree on a fencing token.
     if round.has_majority_before(valid_until).await {
         return Ok(round.accept(start, valid_until));
     }
-    // 5. Without a majority, the keys are removed everywhere, also where no reply has come yet.
+    // 5. The attempt has failed, so remove its keys from the nodes, including nodes that have not replied
+    // yet.
     Err(round.roll_back())
 }

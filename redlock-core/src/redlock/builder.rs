@@ -1,4 +1,7 @@
-//! Building a lock manager.
+//! The builder that configures and creates a lock manager.
+//!
+//! The setters only store their values. All validation happens in [`RedlockBuilder::build`], which sends
+//! nothing to the servers.
 
 use std::{
     collections::BTreeSet,
@@ -57,7 +60,9 @@ pub struct RedlockBuilder {
     drift_factor: f64,
     node_timeout: Option<Duration>,
     retry: RetryPolicy,
-    counts_retries: bool,
+    /// Whether the user has set a retry count. If not, `acquire_timeout` or `max_attempts` replaces the
+    /// default count.
+    sets_retry_count: bool,
     key_prefix: String,
     entropy: Option<Entropy>,
     fencing: Fencing,
@@ -95,7 +100,7 @@ impl RedlockBuilder {
             drift_factor: Drift::DEFAULT_FACTOR,
             node_timeout: None,
             retry: RetryPolicy::default(),
-            counts_retries: false,
+            sets_retry_count: false,
             key_prefix: String::new(),
             entropy: None,
             fencing: Fencing::default(),
@@ -216,7 +221,7 @@ impl RedlockBuilder {
     /// ```
     pub fn retry_count(mut self, count: u32) -> Self {
         self.retry.count = Some(count);
-        self.counts_retries = true;
+        self.sets_retry_count = true;
         self
     }
 
@@ -745,14 +750,15 @@ impl RedlockBuilder {
                 return Err(ConfigError::DuplicateNode { name: name.to_owned() });
             }
         }
-        try_timer(&*self.runtime)?;
+        check_timer(&*self.runtime)?;
         let entropy = match self.entropy {
             Some(entropy) => entropy,
-            None => Entropy::of_system().map_err(|reason| ConfigError::RandomSource { reason })?,
+            None => Entropy::system().map_err(|reason| ConfigError::RandomSource { reason })?,
         };
         let mut retry = self.retry;
-        // Either of the other limits replaces the default retry count.
-        if !self.counts_retries {
+        // An acquire timeout or a limit on attempts replaces the default retry count, but not a count that
+        // the user has set.
+        if !self.sets_retry_count {
             if retry.acquire_timeout.is_some() {
                 retry.count = None;
             } else if let Some(attempts) = retry.max_attempts {
@@ -774,7 +780,7 @@ impl RedlockBuilder {
         {
             return Err(ConfigError::NotesUnsupported { node });
         }
-        nodes.telemetry().built();
+        nodes.telemetry().manager_built();
         Ok(Redlock::new(Manager::new(nodes), retry, self.note))
     }
 }
@@ -796,10 +802,12 @@ impl fmt::Debug for RedlockBuilder {
     }
 }
 
-/// A timer that panics should fail here, not in every request.
-fn try_timer(runtime: &dyn Runtime) -> Result<(), ConfigError> {
-    let try_one = || {
+/// Checks that the runtime's timer works by polling a sleep once. A timer that panics then causes one error
+/// from `build`, instead of a panic in every request.
+fn check_timer(runtime: &dyn Runtime) -> Result<(), ConfigError> {
+    let poll_sleep = || {
         let _ = runtime.sleep(Duration::ZERO).as_mut().poll(&mut Context::from_waker(Waker::noop()));
     };
-    catch_unwind(AssertUnwindSafe(try_one)).map_err(|panic| ConfigError::Timer { panic: panic_text(&*panic) })
+    catch_unwind(AssertUnwindSafe(poll_sleep))
+        .map_err(|panic| ConfigError::Timer { panic: panic_text(&*panic) })
 }

@@ -1,14 +1,17 @@
-//! Who holds a lock, for people.
+//! Finds out who holds a lock, for logs and status pages.
+//!
+//! The client reads the keys on every node without changing them. Nodes can disagree, so it reports a holder
+//! only if that holder has, or may have, the key on a majority of the nodes.
 
 use std::collections::BTreeSet;
 
 use crate::{
     backend::{BackendError, BackendErrorKind, inspect::KeyState},
-    error::{Error, LostRound, reply::NodeOutcome},
+    error::{Error, FailedRound, reply::NodeOutcome},
     redlock::Redlock,
     resources::Resources,
     round::inspection::Inspection,
-    rules::quorum::{LossReason, Vote, quorum},
+    rules::quorum::{FailureReason, Vote, quorum},
 };
 
 impl Redlock {
@@ -50,24 +53,25 @@ impl Redlock {
         Ok(states.into_iter().next().unwrap_or(KeyState::Free))
     }
 
-    /// The same for each of the names.
+    /// Returns the state of each lock in `names`, in the same order. One request per node covers all names.
     pub(crate) async fn inspect_all(&self, names: &Resources) -> Result<Vec<KeyState>, Error> {
         let (nodes, names) = (&self.manager.nodes, self.keys(names));
         names.validate()?;
-        let (quorum, longest) = (quorum(nodes.len()), nodes.settings().longest_wait());
-        let mut inspection = Inspection::new(nodes, &names, longest);
+        let (quorum, timeout) = (quorum(nodes.len()), nodes.settings().longest_wait());
+        let mut inspection = Inspection::new(nodes, &names, timeout);
         (0..nodes.len()).for_each(|node| inspection.add(node, true));
         let mut unanswered: BTreeSet<_> = (0..nodes.len()).collect();
         let mut asked_for_notes = unanswered.clone();
         let (mut answers, mut failed) = (Vec::new(), Vec::new());
-        let seen = |answers: &[Vec<KeyState>], silent| {
-            let of =
-                |name| seen_by_most(answers.iter().filter_map(|states| states.get(name)), silent, quorum);
-            (0..names.iter().len()).map(of).collect::<Vec<_>>()
+        let combine = |answers: &[Vec<KeyState>], unresponsive| {
+            let state_of = |name| {
+                majority_state(answers.iter().filter_map(|states| states.get(name)), unresponsive, quorum)
+            };
+            (0..names.iter().len()).map(state_of).collect::<Vec<_>>()
         };
         while let Some((node, answer)) = inspection.next().await {
             match answer {
-                // The Redis user may not be allowed to read notes, so ask again without them.
+                // The Redis user may lack permission to read notes, so repeat the request without them.
                 Err(error) if error.kind() == BackendErrorKind::Rejected && asked_for_notes.remove(&node) => {
                     inspection.add(node, false);
                     continue;
@@ -76,43 +80,47 @@ impl Redlock {
                 Err(error) => failed.push(nodes.get(node).reply(NodeOutcome::Failed(error))),
             }
             unanswered.remove(&node);
-            let states = seen(&answers, nodes.len() - answers.len());
-            // Those that have not answered change nothing.
-            if answers.len() >= quorum && states == seen(&answers, 0) {
+            let states = combine(&answers, nodes.len() - answers.len());
+            // Return early if the result is the same whether or not the remaining nodes are assumed to store
+            // the holder's key.
+            if answers.len() >= quorum && states == combine(&answers, 0) {
                 return Ok(states);
             }
         }
         if answers.len() >= quorum {
-            return Ok(seen(&answers, nodes.len() - answers.len()));
+            return Ok(combine(&answers, nodes.len() - answers.len()));
         }
-        let timed_out = |node| nodes.get(node).reply(NodeOutcome::Failed(BackendError::timed_out(longest)));
+        let timed_out = |node| nodes.get(node).reply(NodeOutcome::Failed(BackendError::timed_out(timeout)));
         failed.extend(unanswered.into_iter().map(timed_out));
         let is_rejected = |outcome: &NodeOutcome| outcome.vote() == Some(Vote::Rejected);
         let rejections = failed.iter().filter(|reply| is_rejected(&reply.outcome)).count();
         let reason =
-            if rejections > nodes.len() - quorum { LossReason::Rejected } else { LossReason::NoQuorum };
-        let lost = LostRound { reason, attempts: 1, replies: failed, ..LostRound::lapsed() };
-        Err(lost.into_acquire_error(&names))
+            if rejections > nodes.len() - quorum { FailureReason::Rejected } else { FailureReason::NoQuorum };
+        let failure = FailedRound { reason, attempts: 1, replies: failed, ..FailedRound::expired() };
+        Err(failure.into_acquire_error(&names))
     }
 }
 
-/// What most nodes say of a key. A holder may also have it on those that are silent.
-fn seen_by_most<'s>(
+/// Combines the states that the nodes reported for one key.
+///
+/// The most common holder is reported if it reaches `quorum`. The `unresponsive` nodes count in its favour,
+/// because they may store its key too.
+fn majority_state<'s>(
     states: impl Iterator<Item = &'s KeyState> + Clone,
-    silent: usize,
+    unresponsive: usize,
     quorum: usize,
 ) -> KeyState {
     let held = states.filter_map(|state| match state {
         KeyState::Held { holder, remaining, note } => Some((holder, *remaining, note)),
         KeyState::Free => None,
     });
-    let by = |one: &'s String| held.clone().filter(move |(holder, ..)| *holder == one);
-    let holder = held.clone().map(|(holder, ..)| holder).max_by_key(|holder| by(holder).count());
-    match holder.filter(|holder| by(holder).count() + silent >= quorum) {
+    let held_by = |wanted: &'s String| held.clone().filter(move |(holder, ..)| *holder == wanted);
+    let holder = held.clone().map(|(holder, ..)| holder).max_by_key(|holder| held_by(holder).count());
+    match holder.filter(|holder| held_by(holder).count() + unresponsive >= quorum) {
         Some(holder) => KeyState::Held {
             holder: holder.clone(),
-            remaining: by(holder).map(|(_, remaining, _)| remaining).max().flatten(),
-            note: by(holder).find_map(|(.., note)| note.clone()),
+            remaining: held_by(holder).map(|(_, remaining, _)| remaining).max().flatten(),
+            note: held_by(holder).find_map(|(.., note)| note.clone()),
         },
         None => KeyState::Free,
     }
@@ -124,8 +132,10 @@ mod tests {
 
     use super::*;
 
+    /// Each character is one node's reply: a letter names the holder, and `-` means that the key is free. The
+    /// remaining TTL in seconds equals the node's index.
     #[test]
-    fn who_has_or_may_have_a_majority_holds_the_lock() {
+    fn lock_is_reported_held_if_one_holder_may_have_a_majority() {
         let states = |text: &str| -> Vec<KeyState> {
             let state = |(at, letter): (u64, char)| match letter {
                 '-' => KeyState::Free,
@@ -133,7 +143,7 @@ mod tests {
             };
             (0..).zip(text.chars()).map(state).collect()
         };
-        for (text, silent, expected) in [
+        for (text, unresponsive, expected) in [
             ("---", 0, "free"),
             ("--", 1, "free"),
             ("a--", 0, "free"),
@@ -144,13 +154,13 @@ mod tests {
             ("abb", 0, "b for 2"),
         ] {
             let states = states(text);
-            let seen = match seen_by_most(states.iter(), silent, quorum(text.len() + silent)) {
+            let seen = match majority_state(states.iter(), unresponsive, quorum(text.len() + unresponsive)) {
                 KeyState::Held { holder, remaining, .. } => {
                     format!("{holder} for {}", remaining.unwrap().as_secs())
                 }
                 KeyState::Free => "free".to_owned(),
             };
-            assert_eq!(seen, expected, "{text}, {silent} silent");
+            assert_eq!(seen, expected, "{text}, {unresponsive} unresponsive");
         }
     }
 }

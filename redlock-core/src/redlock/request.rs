@@ -1,20 +1,23 @@
-//! A request for a lock, and its options.
+//! [`LockRequest`], the builder for a single call that acquires a lock.
+//!
+//! Its methods only record options. Awaiting the request validates the options, starts the call's telemetry,
+//! and runs the algorithm that acquires the lock.
 
 use std::{fmt, future::IntoFuture, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 
 use crate::{
-    acquire_params::{Options, Terms},
+    acquire_params::{AcquireParams, Options},
     backend::note::Note,
     error::Error,
     lock::{Lock, hold::HoldLimits},
     manager::Manager,
-    redlock::{acquire::acquire, lock_any::acquire_one_of},
+    redlock::{acquire::acquire, lock_any::acquire_any},
     resources::Resources,
     rules::retry::{Delay, RetryPolicy},
     runtime::box_cold,
-    telemetry::{Call, Kind, Outcome},
+    telemetry::{Call, CallKind, Outcome},
 };
 
 /// A request for a lock, which you can configure before you await it.
@@ -66,6 +69,7 @@ pub struct LockRequest<R = ()> {
     resources: Resources,
     ttl: Duration,
     options: Options,
+    /// The closure to run under the lock, or `()` if the request returns the lock itself.
     routine: R,
 }
 
@@ -91,7 +95,7 @@ impl<R> LockRequest<R> {
     /// ```
     pub fn retry_count(mut self, count: u32) -> Self {
         self.options.retry.count = Some(count);
-        self.options.counts_retries = true;
+        self.options.sets_retry_count = true;
         self
     }
 
@@ -118,7 +122,7 @@ impl<R> LockRequest<R> {
     /// ```
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.options.retry.max_attempts = Some(attempts);
-        if !self.options.counts_retries {
+        if !self.options.sets_retry_count {
             self.options.retry.count = Some(attempts.saturating_sub(1));
         }
         self
@@ -147,7 +151,7 @@ impl<R> LockRequest<R> {
     /// up, the call repeats the last delay.
     pub fn retry_forever(mut self) -> Self {
         self.options.retry.count = None;
-        self.options.counts_retries = true;
+        self.options.sets_retry_count = true;
         self
     }
 
@@ -443,19 +447,20 @@ impl<R> LockRequest<R> {
         self
     }
 
-    /// Locks one of the names in place of all.
-    pub(crate) fn one_of(mut self) -> Self {
-        self.options.one_of = true;
+    /// Makes the request acquire any one of its names instead of all of them.
+    pub(crate) fn any(mut self) -> Self {
+        self.options.any = true;
         self
     }
 
-    /// Says how many permits the names are, if all of them have one.
+    /// Records the number of permits of the semaphore that created this request, so that validation can
+    /// reject a number that is too high.
     pub(crate) fn with_permits(mut self, permits: u32) -> Self {
         self.options.permits = permits;
         self
     }
 
-    /// Splits off the routine.
+    /// Splits the request into a plain request for the lock and the closure to run under that lock.
     pub(crate) fn split(self) -> (LockRequest, R) {
         let Self { manager, resources, ttl, options, routine } = self;
         (LockRequest { manager, resources, ttl, options, routine: () }, routine)
@@ -477,34 +482,36 @@ impl LockRequest {
             hold,
             fenced,
             note,
-            counts_retries: false,
+            sets_retry_count: false,
             sets_timeout: false,
             sets_delays: false,
-            one_of: false,
+            any: false,
             permits: 0,
             shared: false,
         };
         Self { manager, resources, ttl, options, routine: () }
     }
 
+    /// Attaches the closure to run under the lock.
     pub(crate) fn with_routine<R>(self, routine: R) -> LockRequest<R> {
         let Self { manager, resources, ttl, options, routine: () } = self;
         LockRequest { manager, resources, ttl, options, routine }
     }
 
+    /// Validates the options and acquires the lock, and reports the outcome to the telemetry.
     async fn run(self) -> Result<Lock, Error> {
         let Self { manager, resources, ttl, options, routine: () } = &self;
         let nodes = &manager.nodes;
-        let call = Call::begin(nodes.telemetry(), Kind::Lock, &**nodes.runtime(), resources, None);
+        let call = Call::begin(nodes.telemetry(), CallKind::Lock, &**nodes.runtime(), resources, None);
         let acquire = || async {
-            let terms = Terms::new(nodes, resources, *ttl, options)?;
-            if options.one_of && resources.iter().len() > 1 {
-                box_cold(acquire_one_of(manager, &terms)).await
+            let params = AcquireParams::new(nodes, resources, *ttl, options)?;
+            if options.any && resources.iter().len() > 1 {
+                box_cold(acquire_any(manager, &params)).await
             } else {
-                acquire(manager, &terms).await
+                acquire(manager, &params).await
             }
         };
-        call.watch(acquire, |lock| {
+        call.instrument(acquire, |lock| {
             let (attempts, token, fence) = (lock.attempts(), lock.token(), lock.fence());
             Outcome::Granted { attempts, token, fence }
         })

@@ -1,4 +1,7 @@
-//! A semaphore: a lock on one of its permits.
+//! A distributed semaphore that is built from ordinary locks.
+//!
+//! Each permit is a lock with a numbered name, and acquiring a permit is a `lock_any` call on those names.
+//! The servers store nothing else about the semaphore.
 
 use std::{future::Future, time::Duration};
 
@@ -74,9 +77,11 @@ impl Redlock {
     #[must_use]
     pub fn semaphore(&self, name: impl AsRef<str>, permits: u32) -> Semaphore {
         let name = name.as_ref();
-        // An empty name is refused, as elsewhere.
+        // Give the permits of an unnamed semaphore empty names, so that validation rejects them like any
+        // other empty resource name.
         let permit = |number| if name.is_empty() { String::new() } else { format!("{name}:permit:{number}") };
-        // Too many are refused when one is asked for, and need no names.
+        // A request fails anyway if there are more than `MAX_PERMITS` permits, so do not allocate names
+        // beyond that limit.
         let names = (1..=permits.min(MAX_PERMITS)).map(permit).collect();
         Semaphore { redlock: self.clone(), names, permits }
     }

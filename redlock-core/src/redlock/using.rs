@@ -1,4 +1,7 @@
-//! Running a routine under a lock.
+//! Runs a closure under a lock that is extended automatically, for `Redlock::using`.
+//!
+//! [`UsingFuture`] is a state machine that acquires the lock, polls the closure's future, and then releases
+//! the lock. If the lock is lost first, the closure is cancelled by dropping its future.
 
 use std::{
     fmt,
@@ -125,10 +128,12 @@ impl<F> fmt::Debug for Using<F> {
 /// Awaiting a request from [`Redlock::using`](crate::Redlock::using) creates this future for you. Call
 /// [`into_future`](IntoFuture::into_future) on the request if you need the future itself, for example for
 /// `tokio::spawn`. The future is `Send` if the closure, the closure's future and its output are all `Send`.
-// Written out: an `async` block has no name, and a boxed one would have to say whether it can be sent.
+// This future is implemented by hand because `IntoFuture` needs a named type, which an `async` block does not
+// have. A boxed future would have to be either always `Send` or never `Send`, regardless of the closure.
 #[must_use = "futures do nothing unless they are polled"]
 pub struct UsingFuture<F, Fut: Future>(Stage<F, Fut>);
 
+/// The state of a [`UsingFuture`].
 enum Stage<F, Fut: Future> {
     Acquiring { lock: BoxFuture<'static, Result<Lock, Error>>, routine: F },
     Running(Running<Fut>),
@@ -136,10 +141,15 @@ enum Stage<F, Fut: Future> {
     Ended,
 }
 
-/// A routine and its lock, which is dropped last: the destructors of a routine run while it is held.
+/// The closure's future while it runs, together with its lock.
+///
+/// The order of the fields matters: `guard` is dropped last, so the destructors in the closure's future run
+/// while the lock is still held.
 struct Running<Fut> {
     routine: Pin<Box<Fut>>,
+    /// Completes when the lock is lost.
     lost: BoxFuture<'static, ()>,
+    /// Owns the lock, and extends it in the background.
     guard: KeepAlive,
 }
 
@@ -154,7 +164,7 @@ impl<Fut: Future> Running<Fut> {
         }
     }
 
-    /// Drops the routine, and returns its lock.
+    /// Drops the closure's future, and returns the guard that still owns the lock.
     fn end(self) -> KeepAlive {
         let Self { routine, guard, .. } = self;
         drop(routine);
@@ -176,7 +186,7 @@ where
     }
 }
 
-/// The future that ends the lock after its closure has completed.
+/// The future that releases the lock after the closure has completed.
 type Release = BoxFuture<'static, Result<UnlockOutcome, Error>>;
 
 /// The closure's value, and the result of the release.
@@ -196,7 +206,8 @@ where
         defer_release: fn(Lock) -> Release,
     ) -> Poll<Result<Finished<Fut::Output>, Error>> {
         loop {
-            // Taken out: a routine that panics is dropped at once, and its lock released.
+            // Move the stage out of `self` while polling it. If the closure panics, unwinding then drops its
+            // future and releases the lock immediately.
             match mem::replace(&mut self.0, Stage::Ended) {
                 Stage::Acquiring { mut lock, routine } => match lock.as_mut().poll(cx) {
                     Poll::Ready(lock) => self.0 = Stage::Running(Running::new(lock?, routine)),
@@ -206,8 +217,8 @@ where
                     }
                 },
                 Stage::Running(mut running) => {
-                    // Polled first, so that a routine that waits for the loss can still return its own
-                    // result.
+                    // Poll the closure before checking for a lost lock, so that a closure that awaits
+                    // `Lease::lost` can still return its own result.
                     if let Poll::Ready(output) = running.routine.as_mut().poll(cx) {
                         let lock = running.end().stop();
                         let unlock = if lock.state().is_last() {
@@ -217,7 +228,7 @@ where
                         };
                         self.0 = Stage::Releasing { unlock, output };
                     } else if running.lost.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(Err(running.end().stop().state().loss()));
+                        return Poll::Ready(Err(running.end().stop().state().loss_error()));
                     } else {
                         self.0 = Stage::Running(running);
                         return Poll::Pending;
@@ -236,7 +247,7 @@ where
     }
 }
 
-/// Nothing in it is pinned in its place.
+/// The inner futures are boxed and no other field is ever pinned, so moving a `UsingFuture` is safe.
 impl<F, Fut: Future> Unpin for UsingFuture<F, Fut> {}
 
 impl<F, Fut: Future> fmt::Debug for UsingFuture<F, Fut> {

@@ -1,4 +1,8 @@
-//! The notes of locks on the nodes; and who has the keys, for a call that was refused.
+//! Writes and removes the notes of locks, and finds out why a lock was refused.
+//!
+//! A note is a short text that the holder stores next to its keys to tell other clients who holds the lock.
+//! Notes are sent on a best-effort basis, because locks work without them. A call that was refused can read
+//! the keys and their notes from the nodes, so that its error names the holder.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,30 +21,32 @@ use crate::{
     runtime::BoxFuture,
 };
 
-/// Sends the claim's note to the nodes, if it has one. They keep it for as long as the keys live by now.
+/// Sends the claim's note to the nodes, if the claim has a note. The note gets the keys' current expiry, so
+/// it must be written again whenever their TTL changes.
 pub(crate) async fn write(nodes: &Nodes, claim: &Arc<Claim>) {
     if claim.note.is_some() {
         best_effort::send(nodes, request(nodes, claim, true)).await;
     }
 }
 
-/// Sends the removal of the claim's note, if it has one.
+/// Tells the nodes to remove the claim's note, if the claim has a note. Does not wait for their replies.
 pub(crate) async fn remove(nodes: &Nodes, claim: &Arc<Claim>) {
     if claim.note.is_some() {
         best_effort::send(nodes, request(nodes, claim, false)).await;
     }
 }
 
-/// As [`remove`], from a destructor.
+/// Removes the claim's note in a background task. This function is for destructors, which cannot await.
 pub(crate) fn remove_later(nodes: &Nodes, claim: &Arc<Claim>) {
     if claim.note.is_some() {
         nodes.runtime().spawn_eagerly(request(nodes, claim, false));
     }
 }
 
+/// Returns a future that writes the claim's note to the nodes, or removes the note if `writes` is `false`.
 fn request(nodes: &Nodes, claim: &Arc<Claim>, writes: bool) -> BoxFuture<()> {
     let timeout = nodes.timeout(claim.ledger.ttl());
-    best_effort::ask_all(nodes, timeout, |node| {
+    best_effort::for_each_responsive_node(nodes, timeout, |node| {
         let claim = claim.clone();
         Box::pin(async move {
             let note = claim.note.as_ref().filter(|_| writes).map(Note::as_str);
@@ -49,8 +55,10 @@ fn request(nodes: &Nodes, claim: &Arc<Claim>, writes: bool) -> BoxFuture<()> {
     })
 }
 
-/// Asks the nodes that refused a round about its keys. One never expires if so many nodes say so that no
-/// quorum is left.
+/// Reads the keys from the nodes that refused an attempt, to find out which key is held and by whom.
+///
+/// A key is reported as never expiring only if so many nodes have a key without an expiry that the other
+/// nodes cannot form a quorum.
 pub(crate) async fn why_refused(
     nodes: &Nodes,
     resources: &Resources,
@@ -61,16 +69,17 @@ pub(crate) async fn why_refused(
     let refused = replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
     let mut inspection = Inspection::new(nodes, resources, timeout);
     refused.for_each(|reply| inspection.add(reply.node, notes));
-    let (mut refusal, mut endless) = (Refusal::default(), Vec::new());
+    let (mut refusal, mut without_expiry) = (Refusal::default(), Vec::new());
     while refusal.holder.is_none()
         && let Some((_, states)) = inspection.next().await
     {
         let states = states.unwrap_or_default();
         let never_expires = |state: &KeyState| matches!(state, KeyState::Held { remaining: None, .. });
-        endless.extend(states.iter().position(never_expires));
-        refusal.held = refusal.held.or_else(|| states.iter().position(|state| *state != KeyState::Free));
-        refusal.holder = Holder::of(states);
+        without_expiry.extend(states.iter().position(never_expires));
+        refusal.held_key =
+            refusal.held_key.or_else(|| states.iter().position(|state| *state != KeyState::Free));
+        refusal.holder = Holder::first_with_note(states);
     }
-    let is_endless = nodes.len() - endless.len() < quorum(nodes.len());
-    Refusal { endless: endless.first().copied().filter(|_| is_endless), ..refusal }
+    let blocks_forever = nodes.len() - without_expiry.len() < quorum(nodes.len());
+    Refusal { non_expiring_key: without_expiry.first().copied().filter(|_| blocks_forever), ..refusal }
 }

@@ -1,4 +1,7 @@
-//! Requests that no lock depends on: each node gets them once, in the background.
+//! Sends the requests that mutual exclusion does not depend on: notes and hold-backs.
+//!
+//! Each node receives such a request at most once. The caller does not wait for the replies, the replies do
+//! not count as votes, and a failed request is not retried.
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
@@ -14,29 +17,35 @@ use crate::{
     token::Token,
 };
 
-/// Asks each node, unless it is silent: then its requests would only pile up.
-pub(crate) fn ask_all(
+/// Returns a future that runs `request` for each node, until all have finished or `timeout` has passed.
+/// Unresponsive nodes are skipped, because requests to them would only pile up.
+pub(crate) fn for_each_responsive_node(
     nodes: &Nodes,
     timeout: Duration,
-    ask: impl Fn(Arc<Node>) -> BoxFuture<()>,
+    request: impl Fn(Arc<Node>) -> BoxFuture<()>,
 ) -> BoxFuture<()> {
-    let asked = join_all(nodes.iter().filter(|node| !node.is_silent()).cloned().map(ask));
+    let requests = join_all(nodes.iter().filter(|node| !node.is_unresponsive()).cloned().map(request));
     let (runtime, background) = (nodes.runtime().clone(), nodes.settings().background.clone());
     Box::pin(async move {
         let _background = background;
-        select(asked, runtime.sleep(timeout)).await;
+        select(requests, runtime.sleep(timeout)).await;
     })
 }
 
-/// Sends the requests behind what has been sent before, and waits for no reply.
+/// Sends the requests without waiting for their replies.
+///
+/// The future is polled once before it is spawned, so that the requests keep their order relative to the
+/// caller's other requests.
 pub(crate) async fn send(nodes: &Nodes, mut requests: BoxFuture<()>) {
     if poll_fn(|cx| Poll::Ready(requests.poll_unpin(cx))).await.is_pending() {
         nodes.runtime().spawn(requests);
     }
 }
 
-/// Lets new readers wait for the owner of the token, for so long; zero ends it. Readers need not know when
-/// the owner has gone, as it ends by itself.
+/// Makes the nodes refuse new readers for `length`, so that a waiting writer does not starve. `owner` is the
+/// writer's lock token, and a `length` of zero ends that writer's hold-back.
+///
+/// A hold-back expires by itself, so a writer that crashes does not block readers for good.
 pub(crate) async fn hold_back(
     nodes: &Nodes,
     resources: &Resources,
@@ -44,9 +53,9 @@ pub(crate) async fn hold_back(
     length: Duration,
     timeout: Duration,
 ) {
-    let asked = ask_all(nodes, timeout, |node| {
+    let requests = for_each_responsive_node(nodes, timeout, |node| {
         let (resources, owner) = (resources.clone(), owner.clone());
         Box::pin(async move { node.hold_back(&resources, &owner, length, timeout).await })
     });
-    send(nodes, asked).await;
+    send(nodes, requests).await;
 }

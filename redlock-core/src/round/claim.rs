@@ -1,41 +1,44 @@
-//! What one round claims.
+//! A claim describes what one attempt writes to the nodes: its keys, its lock token and an optional note. If
+//! the attempt succeeds, the lock keeps the same claim and uses it for every extension and for the release.
 
 use crate::{
     backend::note::Note, resources::Resources, round::ledger::Ledger, rules::drift::Ttl, token::Token,
 };
 
-/// Resources, the token of the one round that claims them, and the state of its keys on the nodes.
+/// The keys and the lock token of one attempt, with a record of the nodes that may hold those keys.
 ///
-/// Every round has a token of its own: with one for all rounds, the late release of the first would delete
-/// the key of the second.
+/// Every attempt has its own lock token. If a retry reused the token, a delayed release from the failed
+/// attempt could delete the key that the retry has just written.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) resources: Resources,
     pub(crate) token: Token,
     pub(crate) ledger: Ledger,
-    /// What the nodes store beside the keys of a round that was won.
+    /// The text that the nodes store next to the keys once the lock is acquired.
     pub(crate) note: Option<Note>,
-    /// Whether it is that of a reader.
+    /// Whether the claim is for a shared lock (a reader) rather than an exclusive lock.
     pub(crate) shared: bool,
 }
 
 impl Claim {
+    /// Creates a claim for an exclusive lock whose keys have not been written to any node yet.
     pub(crate) fn new(resources: Resources, token: Token, ttl: Ttl, nodes: usize) -> Self {
         Self { resources, token, ledger: Ledger::new(ttl, nodes), note: None, shared: false }
     }
 
-    /// The same with a note.
+    /// Sets the note to store next to the keys.
     pub(crate) fn with_note(self, note: Option<Note>) -> Self {
         Self { note, ..self }
     }
 
-    /// The same of a reader, if it is `shared`.
+    /// Sets whether the claim is for a shared lock.
     pub(crate) fn sharing(self, shared: bool) -> Self {
         Self { shared, ..self }
     }
 
-    /// The claim of a lock from another process, which has written its keys.
+    /// Creates the claim for a lock that another process acquired and transferred to this process. Its keys
+    /// are assumed to be on every node.
     pub(crate) fn handed_over(resources: Resources, token: Token, ttl: Ttl, nodes: usize) -> Self {
-        Self { resources, token, ledger: Ledger::written(ttl, nodes), note: None, shared: false }
+        Self { resources, token, ledger: Ledger::already_written(ttl, nodes), note: None, shared: false }
     }
 }

@@ -1,4 +1,9 @@
-//! Pending releases: a node could not be reached, or its reply does not settle whether the keys are gone.
+//! The queue of releases that must be retried on one node.
+//!
+//! A release becomes *pending* when it fails, or when its reply does not prove that the keys are gone for
+//! good (see `ledger.rs`). It stays in the queue until a retry gets a reply or the keys must have expired. A
+//! background task, the *reaper* in `reaper.rs`, works through the queue. This module only keeps the records:
+//! the pending releases, and which reaper is responsible for them.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -11,8 +16,7 @@ use std::{
 
 use crate::{resources::Resources, round::claim::Claim};
 
-/// One node's pending releases, oldest first. At most [`MAX_PENDING`], each forgotten when its keys have
-/// expired.
+/// The pending releases of one node, behind a mutex. The queue holds at most [`MAX_PENDING`] releases.
 #[derive(Debug, Default)]
 pub(crate) struct CleanupQueue {
     queue: Mutex<Queue>,
@@ -21,7 +25,8 @@ pub(crate) struct CleanupQueue {
 }
 
 impl CleanupQueue {
-    /// Reads or changes the queue; also returns how many releases were pending before, and how many are now.
+    /// Calls `change` with the queue locked. Returns its result, followed by the length of the queue before
+    /// and after the call.
     pub(crate) fn with<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> (T, usize, usize) {
         let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         let before = queue.releases.len();
@@ -30,7 +35,8 @@ impl CleanupQueue {
         (output, before, queue.releases.len())
     }
 
-    /// Returns the claims whose release is pending, and that are known to hold one of these keys on the node.
+    /// Returns the claims with a pending release that are known to hold one of these keys on the node, and so
+    /// would block a new attempt.
     pub(crate) fn blocking(&self, resources: &Resources) -> Vec<Arc<Claim>> {
         if !self.has_stored_keys.load(Ordering::Relaxed) {
             return Vec::new();
@@ -43,121 +49,138 @@ impl CleanupQueue {
     }
 }
 
+/// The contents of a `CleanupQueue`.
 #[derive(Debug, Default)]
 pub(crate) struct Queue {
+    /// The pending releases, in the order in which the reaper retries them.
     releases: VecDeque<PendingRelease>,
     /// For each key, the latest claim in `releases` that the node is known to have stored there.
     stored: HashMap<String, Arc<Claim>>,
-    /// The reaper that retries them. There is at most one for each node.
-    shift: Option<Shift>,
-    /// How many reapers there have been.
-    shifts: u64,
+    /// The reaper that is responsible for the queue, if one is running.
+    reaper: Option<ActiveReaper>,
+    /// The number of reapers started so far, which is also the ID of the newest reaper.
+    reapers_started: u64,
 }
 
-/// Which reaper's turn it is.
+/// Identifies the reaper that is responsible for a queue, and says when to replace it.
 #[derive(Debug)]
-struct Shift {
-    number: u64,
-    /// The deadline for its next look at the queue. If it passes, the reaper's runtime stands still, and
-    /// another reaper takes over.
-    back: Instant,
+struct ActiveReaper {
+    id: u64,
+    /// The time by which the reaper must check in again. If it misses this time, its runtime has probably
+    /// stalled, and the next pending release starts a new reaper.
+    stalled_after: Instant,
 }
 
+/// A release that must be retried on a node.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingRelease {
     pub(crate) claim: Arc<Claim>,
-    /// The earliest moment for it: data in the buffers of a broken connection needs a moment, too.
+    /// The earliest time for the retry. The delay lets a write that is still in the buffers of a broken
+    /// connection reach the server first.
     pub(crate) due: Instant,
-    /// When a key that is written no later than now has expired.
+    /// The time by which the keys have expired by themselves, so that the release can be dropped.
     expires: Instant,
-    /// After this it is dropped, however late an acquire may still come.
-    forgotten: Instant,
+    /// The upper limit for `expires`, so that a node that never returns does not keep the release queued
+    /// forever.
+    max_expires: Instant,
 }
 
 impl PendingRelease {
     pub(crate) fn new(claim: Arc<Claim>, now: Instant, due: Instant) -> Self {
         let ttl = claim.ledger.ttl().get();
-        Self { claim, due, expires: now + ttl, forgotten: now + ttl * MAX_TTLS }
+        Self { claim, due, expires: now + ttl, max_expires: now + ttl * MAX_TTLS }
     }
 
-    /// The node did not serve it: its keys may still come out of the buffers of a stopped server, and then
-    /// live from now on.
-    pub(crate) fn keys_may_come_now(&mut self, now: Instant) {
-        self.expires = (now + self.claim.ledger.ttl().get()).min(self.forgotten);
+    /// Keeps the release queued for another TTL from `now`, but not beyond `max_expires`.
+    ///
+    /// The reaper calls this after a failed retry if the write is also unanswered. A paused server may
+    /// execute that write when it resumes, and the keys' TTL only starts then.
+    pub(crate) fn extend_expiry(&mut self, now: Instant) {
+        self.expires = (now + self.claim.ledger.ttl().get()).min(self.max_expires);
     }
 }
 
 impl Queue {
-    /// Adds a pending release, and drops one in the middle when there are too many. Returns the number of a
-    /// new shift, if one has to begin.
+    /// Adds a pending release. If the queue is full, a release from the middle is dropped to make room.
+    ///
+    /// If no reaper is running, or the current reaper has stalled, returns the ID of a new reaper that the
+    /// caller must spawn.
     pub(crate) fn add(&mut self, pending: PendingRelease, now: Instant) -> Option<u64> {
         if self.releases.len() >= MAX_PENDING {
-            // The acquires of the first ones in an outage have reached the node's buffers, and may take
-            // effect when it comes back. The last ones concern a node that is back. Those in between concern
-            // requests to a node that was away.
+            // The entries in the middle matter least. The oldest date from the start of the outage, so their
+            // writes reached the server's buffers and may be executed when it resumes. The newest may belong
+            // to writes that the server executed after it came back. The writes in between probably never
+            // reached it.
             self.remove(MAX_PENDING / 2);
         }
         self.releases.push_back(pending);
-        if self.shift.as_ref().is_some_and(|shift| now <= shift.back) {
+        if self.reaper.as_ref().is_some_and(|reaper| now <= reaper.stalled_after) {
             return None;
         }
-        self.shifts += 1;
-        self.shift = Some(Shift { number: self.shifts, back: now + MAX_ABSENCE });
-        Some(self.shifts)
+        self.reapers_started += 1;
+        self.reaper = Some(ActiveReaper { id: self.reapers_started, stalled_after: now + STALL_TIMEOUT });
+        Some(self.reapers_started)
     }
 
-    /// The first pending release in the queue that has not expired. When there is none, or another reaper has
-    /// taken over, the shift is over.
-    pub(crate) fn first(&mut self, shift: u64, now: Instant) -> Option<PendingRelease> {
-        self.shift.as_ref().filter(|current| current.number == shift)?;
+    /// Drops expired releases from the front of the queue, and returns the next release to retry.
+    ///
+    /// Returns `None` if the reaper should exit, because the queue is empty or another reaper has replaced
+    /// it.
+    pub(crate) fn next_release(&mut self, reaper_id: u64, now: Instant) -> Option<PendingRelease> {
+        self.reaper.as_ref().filter(|current| current.id == reaper_id)?;
         while self.releases.front().is_some_and(|pending| pending.expires <= now) {
             self.remove(0);
         }
         let first = self.releases.front().cloned();
         if first.is_none() {
-            self.shift = None;
+            self.reaper = None;
         }
         first
     }
 
-    /// The reaper of a shift waits for a reply until `replied` at the latest, and then pauses.
-    pub(crate) fn go(&mut self, shift: u64, replied: Instant) {
-        if let Some(shift) = self.shift.as_mut().filter(|current| current.number == shift) {
-            shift.back = replied + MAX_ABSENCE;
+    /// Records that the reaper is still running, and is about to wait for a reply until `reply_deadline`. The
+    /// call is ignored if the reaper has been replaced.
+    pub(crate) fn check_in(&mut self, reaper_id: u64, reply_deadline: Instant) {
+        if let Some(reaper) = self.reaper.as_mut().filter(|current| current.id == reaper_id) {
+            reaper.stalled_after = reply_deadline + STALL_TIMEOUT;
         }
     }
 
-    pub(crate) fn end(&mut self, shift: u64) {
-        self.shift.take_if(|current| current.number == shift);
+    /// Records that the reaper has exited. The call is ignored if the reaper has been replaced.
+    pub(crate) fn reaper_exited(&mut self, reaper_id: u64) {
+        self.reaper.take_if(|current| current.id == reaper_id);
     }
 
-    /// Records that the node has stored the keys of a claim that was just added.
+    /// Records that the node is known to hold the keys of a claim whose release is being added to the queue.
     pub(crate) fn mark_stored(&mut self, claim: &Arc<Claim>) {
         self.stored.extend(claim.resources.iter().map(|name| (name.to_owned(), claim.clone())));
     }
 
-    /// Removes a pending release, if it is still there.
-    pub(crate) fn settle(&mut self, settled: &PendingRelease) {
-        if let Some(position) = self.position(settled) {
+    /// Removes a release whose retry succeeded, if it is still in the queue.
+    pub(crate) fn complete(&mut self, completed: &PendingRelease) {
+        if let Some(position) = self.position(completed) {
             self.remove(position);
         }
     }
 
-    /// Moves the pending release behind others. One that has been dropped meanwhile stays dropped: there is
-    /// no room for it.
+    /// Moves a release whose retry failed further back, so that other releases get their turn. A release that
+    /// was dropped from a full queue during the retry is not added again.
     pub(crate) fn postpone(&mut self, failed: PendingRelease) {
         if let Some(position) = self.position(&failed) {
             self.releases.remove(position);
-            // Not at the end of a long queue, where it would soon be dropped.
+            // Stay in the first half of a long queue. Entries in the second half move towards the middle,
+            // where a full queue drops them.
             self.releases.insert(self.releases.len().min(MAX_PENDING / 2 - 1), failed);
         }
     }
 
-    /// Finds a pending release. The search is quick, because the reaper works on the first release in the queue.
+    /// Finds a pending release. The search is quick, because the reaper works on the first release in the
+    /// queue.
     fn position(&self, wanted: &PendingRelease) -> Option<usize> {
         self.releases.iter().position(|pending| Arc::ptr_eq(&pending.claim, &wanted.claim))
     }
 
+    /// Removes the release at `position`, along with its entries in `stored`.
     fn remove(&mut self, position: usize) {
         let Some(PendingRelease { claim, .. }) = self.releases.remove(position) else { return };
         for name in &claim.resources {
@@ -168,21 +191,22 @@ impl Queue {
     }
 }
 
-/// The most pending releases that are kept for one node: a bound on memory. Half of them are more requests
-/// than a node's buffers take while it is stopped.
+/// The maximum number of pending releases for one node, which limits memory use. The first half of the queue
+/// is large enough to cover all requests that fit into the network buffers of a paused server.
 const MAX_PENDING: usize = 16_384;
-/// How many TTLs a pending release is kept for an acquire that may still come. A later one leaves its key for
-/// its TTL, which is short compared with the time for which its server was away.
+/// The longest time that a release stays queued, as a multiple of its TTL. If a delayed write is executed
+/// after that, its key stays for one TTL, which is short compared with the outage that delayed it.
 const MAX_TTLS: u32 = 10;
-/// A reaper looks at the pending releases again within this time after the deadline of its reply, unless it
-/// stands still. It has room for a pause and for a busy machine.
-const MAX_ABSENCE: Duration = Duration::from_secs(3);
+/// How long after its reply deadline a reaper may take to check in before it counts as stalled. The value
+/// leaves time for the reaper's backoff and for delays on a busy machine.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::rules::drift::{Drift, Ttl};
 
+    /// Returns an endless series of releases with a TTL of 60 s, for the keys "0", "1", "2" and so on.
     #[allow(clippy::disallowed_methods)]
     fn pending_releases() -> impl Iterator<Item = PendingRelease> {
         let (now, second) = (Instant::now(), Duration::from_secs(1));
@@ -204,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn of_too_many_pending_releases_the_first_and_the_last_are_kept() {
+    fn full_release_queue_drops_entries_from_the_middle() {
         let (mut queue, mut pending_releases) = (Queue::default(), pending_releases());
         for pending in pending_releases.by_ref().take(3 * MAX_PENDING) {
             add(&mut queue, pending);
@@ -215,15 +239,15 @@ mod tests {
     }
 
     #[test]
-    fn the_first_pending_releases_are_kept_when_their_retries_fail() {
+    fn full_release_queue_keeps_oldest_entries_despite_failed_retries() {
         let (mut queue, mut pending_releases) = (Queue::default(), pending_releases());
         for pending in pending_releases.by_ref().take(MAX_PENDING) {
             add(&mut queue, pending);
         }
         for (number, new) in pending_releases.take(3 * MAX_PENDING).enumerate() {
             if number % 4 == 0 {
-                let asked = queue.first(1, new.due).unwrap();
-                queue.postpone(asked);
+                let retried = queue.next_release(1, new.due).unwrap();
+                queue.postpone(retried);
             }
             add(&mut queue, new);
         }
@@ -235,69 +259,72 @@ mod tests {
     }
 
     #[test]
-    fn a_pending_release_whose_keys_may_still_arrive_is_kept_for_at_most_ten_times_its_ttl() {
+    fn pending_release_is_kept_for_at_most_ten_ttls() {
         let (mut queue, mut pending) = (Queue::default(), pending_releases().next().unwrap());
         let (start, ttl) = (pending.due, pending.claim.ledger.ttl().get());
         for (after, kept) in [(0, 1), (1, 2), (5, 6), (9, 10), (10, 10)] {
-            pending.keys_may_come_now(start + after * ttl);
+            pending.extend_expiry(start + after * ttl);
             assert_eq!(pending.expires, start + kept * ttl, "{after}");
         }
         assert_eq!(queue.add(pending, start), Some(1));
-        assert!(queue.first(1, start + 10 * ttl).is_none());
+        assert!(queue.next_release(1, start + 10 * ttl).is_none());
     }
 
     #[test]
-    fn a_pending_release_that_fails_does_not_return_after_it_was_displaced() {
+    fn postponing_a_release_never_overfills_the_queue() {
         let (mut queue, mut pending_releases) = (Queue::default(), pending_releases());
         for pending in pending_releases.by_ref().take(MAX_PENDING) {
             add(&mut queue, pending);
         }
         for new in pending_releases.take(MAX_PENDING) {
             let now = new.due;
-            let asked = queue.first(1, now).unwrap();
+            let retried = queue.next_release(1, now).unwrap();
             add(&mut queue, new);
-            queue.postpone(asked);
+            queue.postpone(retried);
             assert!(queue.releases.len() <= MAX_PENDING, "{}", queue.releases.len());
         }
-        let asked = queue.first(1, queue.releases[0].due).unwrap();
-        queue.postpone(asked.clone());
+        let retried = queue.next_release(1, queue.releases[0].due).unwrap();
+        queue.postpone(retried.clone());
         let half = MAX_PENDING / 2;
-        assert!(Arc::ptr_eq(&queue.releases[half - 1].claim, &asked.claim), "the others have their turn");
+        assert!(
+            Arc::ptr_eq(&queue.releases[half - 1].claim, &retried.claim),
+            "a failed release must move back"
+        );
     }
 
     #[test]
-    fn a_stalled_shift_is_taken_over_and_ends_when_it_continues() {
+    fn stalled_reaper_is_replaced_and_exits_when_it_resumes() {
         let (mut queue, mut pending_releases) = (Queue::default(), pending_releases());
         let mut next = || pending_releases.next().unwrap();
         let start = next().due;
         let s = Duration::from_secs;
         assert_eq!(queue.add(next(), start), Some(1));
-        assert_eq!(queue.add(next(), start + s(2)), None, "it is at work");
-        queue.go(1, start + s(2));
-        assert_eq!(queue.add(next(), start + s(5)), None, "a reply and a pause take time");
-        assert_eq!(queue.add(next(), start + s(6)), Some(2), "it has stalled");
-        assert!(queue.first(1, start).is_none(), "another has taken over");
-        queue.go(1, start + s(60));
-        queue.end(1);
-        assert!(queue.first(2, start).is_some());
-        queue.end(2);
-        assert_eq!(queue.add(next(), start + s(7)), Some(3), "no shift is at work");
-        assert!(queue.first(3, start + s(60)).is_none(), "all have expired");
+        assert_eq!(queue.add(next(), start + s(2)), None, "reaper 1 is still running");
+        queue.check_in(1, start + s(2));
+        assert_eq!(queue.add(next(), start + s(5)), None, "reaper 1 checked in recently");
+        assert_eq!(queue.add(next(), start + s(6)), Some(2), "reaper 1 has stalled");
+        assert!(queue.next_release(1, start).is_none(), "reaper 2 has replaced reaper 1");
+        queue.check_in(1, start + s(60));
+        queue.reaper_exited(1);
+        assert!(queue.next_release(2, start).is_some());
+        queue.reaper_exited(2);
+        assert_eq!(queue.add(next(), start + s(7)), Some(3), "no reaper is running");
+        assert!(queue.next_release(3, start + s(60)).is_none(), "all releases have expired");
         assert_eq!(queue.add(next(), start + s(60)), Some(4));
     }
 
     #[test]
-    fn a_reaper_that_ends_as_another_begins_takes_nothing_from_it() {
+    fn exiting_reaper_does_not_unregister_its_successor() {
         let (mut queue, mut pending_releases) = (Queue::default(), pending_releases());
         let (served, next) = (pending_releases.next().unwrap(), pending_releases.next().unwrap());
         let replied = served.due + Duration::from_secs(1);
         let first = queue.add(served.clone(), served.due).unwrap();
-        // The reply comes at the very end of its time.
-        queue.go(first, replied);
-        queue.settle(&served);
-        assert!(queue.first(first, replied).is_none());
+        // The reply arrives exactly at the reaper's reply deadline.
+        queue.check_in(first, replied);
+        queue.complete(&served);
+        assert!(queue.next_release(first, replied).is_none());
         let second = queue.add(next, replied).unwrap();
-        queue.end(first);
-        assert!(queue.first(second, replied).is_some());
+        queue.reaper_exited(first);
+        assert!(queue.next_release(second, replied).is_some());
     }
 }

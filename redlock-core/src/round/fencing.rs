@@ -1,61 +1,74 @@
-//! The fencing token of a round: the grants agree on it, or the nodes raise their counters in another trip.
+//! Obtains the fencing token for an attempt that a quorum has granted.
+//!
+//! Each node returns its fencing counter with its grant. If a quorum returned the same value, that value is
+//! the fencing token. Otherwise the client needs another round trip, in which it tells the nodes to raise
+//! their counters to the highest value returned. `rules/fence.rs` explains why the resulting tokens are
+//! unique and increasing.
 
 use std::{num::NonZeroU64, time::Instant};
 
 use crate::{
     round::AcquireRound,
-    rules::fence::{AfterGrants, RaiseTally, Raised, after_grants},
+    rules::fence::{AfterGrants, RaiseDecision, RaiseTally, after_grants},
 };
 
-/// A round's fencing token.
+/// The state of a round's fencing token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fence {
+    /// The lock does not use a fencing token.
     None,
-    /// The round is not won without it.
+    /// The round needs a fencing token to succeed, and does not have one yet.
     Wanted,
+    /// No quorum agreed on a fencing token, so the round fails.
     Failed,
-    Won(NonZeroU64),
+    /// A quorum agreed on this fencing token.
+    Agreed(NonZeroU64),
 }
 
 impl AcquireRound {
-    /// Makes the fencing token of a round that a quorum has granted, or fails.
+    /// Obtains the fencing token after a quorum has granted the lock, and sets `self.fence` to `Agreed` or
+    /// `Failed`.
     pub(super) async fn make_fence(&mut self, valid_until: Instant) {
-        let end = self.bounds.give_up.map_or(valid_until, |give_up| give_up.min(valid_until));
-        // Only a node that has a vote has a counter.
+        let end = self.bounds.deadline.map_or(valid_until, |deadline| deadline.min(valid_until));
+        // Only grants that count as votes have a counter, because `Votes` clears the counter of any other
+        // grant.
         let counters: Vec<_> = self.votes.replies().iter().filter_map(|reply| reply.fence).collect();
         let mut next = after_grants(&counters, self.nodes.fence_quorum());
         self.fence = loop {
             let to = match next {
-                Some(AfterGrants::Done(fence)) => break Fence::Won(fence),
+                Some(AfterGrants::Done(fence)) => break Fence::Agreed(fence),
                 Some(AfterGrants::Raise(to)) => to,
                 None => break Fence::Failed,
             };
             let timeout = self.bounds.timeout.min(end.saturating_duration_since(self.nodes.now()));
-            // Acquires without a reply yet continue in the background; the raise goes out behind them.
+            // Replacing `fan_out` moves the unanswered acquire requests to the background. Each node receives
+            // the raise after its acquire request.
             self.fan_out = self.nodes.raise_all(&self.claim, to, timeout);
             let raised = self.collect_raise(valid_until, to).await;
-            self.nodes.telemetry().raised(&self.claim.token, raised, self.votes.tally());
+            self.nodes.telemetry().counters_raised(&self.claim.token, raised, self.votes.tally());
             next = match raised {
-                Raised::Done(fence) => Some(AfterGrants::Done(fence)),
-                Raised::Again(higher) if !timeout.is_zero() => Some(AfterGrants::Raise(higher)),
-                Raised::Again(_) | Raised::Open | Raised::Failed => None,
+                RaiseDecision::Done(fence) => Some(AfterGrants::Done(fence)),
+                RaiseDecision::Again(higher) if !timeout.is_zero() => Some(AfterGrants::Raise(higher)),
+                RaiseDecision::Again(_) | RaiseDecision::Open | RaiseDecision::Failed => None,
             };
         };
     }
 
-    /// Waits until it is decided whether the nodes have raised their counters to `to`, in place of the replies so
-    /// far. A reply counts here if it would count there.
-    async fn collect_raise(&mut self, deadline: Instant, to: NonZeroU64) -> Raised {
+    /// Collects the replies to a raise until they show whether a quorum has set its counters to `to`.
+    ///
+    /// These replies replace the replies to the previous request in `votes`. The same rules decide which of
+    /// them count, so a late reply or a reply from a node that may not vote is ignored.
+    async fn collect_raise(&mut self, deadline: Instant, to: NonZeroU64) -> RaiseDecision {
         let Self { nodes, votes, fan_out, .. } = self;
-        votes.begin_anew();
+        votes.reset();
         let mut raise = RaiseTally::new(to, nodes.len(), nodes.fence_quorum());
         loop {
             let counted = votes.replies().len();
             let more = votes.receive(fan_out, Some(deadline)).await;
             votes.replies()[counted..].iter().for_each(|reply| raise.count(reply.fence));
             match raise.decision() {
-                Raised::Open if more => {}
-                Raised::Open => return Raised::Failed,
+                RaiseDecision::Open if more => {}
+                RaiseDecision::Open => return RaiseDecision::Failed,
                 decided => return decided,
             }
         }

@@ -1,4 +1,7 @@
-//! The rounds of a lock that is held: its extension, and its release.
+//! The rounds that act on a lock that is already held: extending it, releasing it, and shortening it.
+//!
+//! Each function sends one request to all nodes, and waits until a quorum has confirmed the request or the
+//! reason for its failure is known. An extension also restores the keys on nodes that do not have them.
 
 use std::{
     num::NonZeroU64,
@@ -7,19 +10,23 @@ use std::{
 };
 
 use crate::{
-    error::{LostRound, reply::NodeReply},
+    error::{FailedRound, reply::NodeReply},
     round::{annotation, claim::Claim, nodes::Nodes, votes::Votes},
     rules::{drift::Ttl, quorum::Patience},
     telemetry::Verb,
 };
 
-/// Extends the claim's keys, and returns the new end of the validity, and the replies. A quorum has to
-/// confirm it before `deadline`; each node has at most `timeout`.
+/// Extends the claim's keys, and returns the new end of the validity together with the replies. A quorum must
+/// confirm the extension before `deadline`, and each node may take at most `timeout`.
 ///
-/// Nodes that do not have the keys (for example, because they lost their data) get them, but have no vote
-/// until the next round. When nothing is decided, only those get them that never had them: the lock may need
-/// their votes, and where keys have vanished, somebody else may have had it. Counters that are lower than the
-/// fencing token are raised to it. A quorum had it once, so the vote does not depend on how many have it now.
+/// If the round succeeds, the keys are restored on the nodes that refused, for example because they lost
+/// their data. Those nodes can vote again in the next round. If the round fails without proving that the lock
+/// is lost, the keys are written only to refusing nodes that never had them, because the next extension may
+/// need their votes. Keys that have vanished from a node are not restored in that case, because another
+/// client may have held the lock in the meantime.
+///
+/// The request also raises any fencing counter that is lower than `fence`. The votes do not depend on the
+/// counters, because a quorum already agreed on the fencing token when the lock was acquired.
 pub(crate) async fn extend(
     nodes: &Arc<Nodes>,
     claim: &Arc<Claim>,
@@ -28,58 +35,60 @@ pub(crate) async fn extend(
     start: Instant,
     deadline: Instant,
     timeout: Duration,
-) -> Result<(Instant, Vec<NodeReply>), LostRound> {
+) -> Result<(Instant, Vec<NodeReply>), FailedRound> {
     let valid_until = start + nodes.drift().validity(ttl);
     let deadline = deadline.min(valid_until);
     let timeout = nodes.timeout(ttl).min(timeout).min(deadline.saturating_duration_since(start));
     let mut fan_out = nodes.extend_all(claim, fence, ttl, timeout);
     let mut votes = Votes::new(nodes);
-    let won = votes.collect(&mut fan_out, Some(deadline), || Patience::Holder).await;
-    if won {
-        fan_out.put_back_where_refused();
+    let succeeded = votes.collect(&mut fan_out, Some(deadline), || Patience::Holder).await;
+    if succeeded {
+        fan_out.restore_where_refused();
     }
     let mut refused = votes.refused();
-    if !won {
+    if !succeeded {
         refused.retain(|node| !claim.ledger.may_be_written(*node));
     }
-    let in_time = votes.decided().is_some_and(|now| now < deadline);
+    let in_time = votes.decided_at().is_some_and(|now| now < deadline);
     if !refused.is_empty() && in_time && !votes.tally().no_quorum_holds() {
-        // Sent here, so that a later release is behind it; it completes in the background.
-        nodes.put_back(refused, claim, fence, ttl, timeout).start().await;
+        // Send the restore before returning, so that it reaches the nodes before any later release. A
+        // background task handles the replies.
+        nodes.restore(refused, claim, fence, ttl, timeout).start().await;
     }
-    if won {
-        nodes.telemetry().round(Verb::Extend, &claim.token, None, votes.tally());
+    if succeeded {
+        nodes.telemetry().round_decided(Verb::Extend, &claim.token, None, votes.tally());
         return Ok((valid_until, votes.take_replies()));
     }
-    let lost = votes.lost();
-    nodes.telemetry().round(Verb::Extend, &claim.token, Some(lost.reason), votes.tally());
-    Err(lost)
+    let failed = votes.take_failure();
+    nodes.telemetry().round_decided(Verb::Extend, &claim.token, Some(failed.reason), votes.tally());
+    Err(failed)
 }
 
-/// Returns `true` if a quorum removed the claim's keys, and `false` if no quorum held them any more.
-pub(crate) async fn release(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> Result<bool, LostRound> {
+/// Releases the claim's keys. Returns `true` if a quorum removed them, `false` if the lock had already been
+/// lost, and an error if the replies show neither.
+pub(crate) async fn release(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> Result<bool, FailedRound> {
     let mut fan_out = nodes.release_all(claim);
     let mut votes = Votes::new(nodes);
     if votes.collect(&mut fan_out, None, || Patience::Holder).await {
-        nodes.telemetry().round(Verb::Release, &claim.token, None, votes.tally());
+        nodes.telemetry().round_decided(Verb::Release, &claim.token, None, votes.tally());
         return Ok(true);
     }
-    let lost = votes.lost();
-    nodes.telemetry().round(Verb::Release, &claim.token, Some(lost.reason), votes.tally());
-    if lost.no_quorum_holds { Ok(false) } else { Err(lost) }
+    let failed = votes.take_failure();
+    nodes.telemetry().round_decided(Verb::Release, &claim.token, Some(failed.reason), votes.tally());
+    if failed.no_quorum_holds { Ok(false) } else { Err(failed) }
 }
 
-/// Makes the claim's keys expire once `remaining` has passed. Returns `false` if a quorum no longer held
-/// them.
+/// Makes the claim's keys expire once `remaining` has passed. Returns `false` if the replies show that the
+/// lock had already been lost.
 ///
 /// The TTL includes the drift allowance, and a delayed request only makes the keys expire later, so they
 /// never expire early. A node that misses the request keeps its keys until their previous TTL expires.
 pub(crate) async fn shorten(nodes: &Arc<Nodes>, claim: &Arc<Claim>, remaining: Duration) -> bool {
     let mut fan_out = nodes.shorten_all(claim, nodes.drift().ttl_for(remaining, claim.ledger.ttl()));
     let mut votes = Votes::new(nodes);
-    let won = votes.collect(&mut fan_out, None, || Patience::Holder).await;
-    let failure = (!won).then(|| votes.tally().loss_reason());
-    nodes.telemetry().round(Verb::Shorten, &claim.token, failure, votes.tally());
+    let succeeded = votes.collect(&mut fan_out, None, || Patience::Holder).await;
+    let failure = (!succeeded).then(|| votes.tally().failure_reason());
+    nodes.telemetry().round_decided(Verb::Shorten, &claim.token, failure, votes.tally());
     // Writing the note again makes it expire together with the keys.
     annotation::write(nodes, claim).await;
     !votes.tally().no_quorum_holds()

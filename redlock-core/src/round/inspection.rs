@@ -1,8 +1,8 @@
 //! Reads the state of keys from several nodes at the same time.
 //!
-//! `Redlock::inspect`, the search of `lock_any` and the explanation of a refusal all read keys this way. Each of
-//! them takes the replies as they arrive, and stops as soon as it knows enough. An inspection casts no votes and
-//! writes nothing, so it needs no cleanup when it is dropped.
+//! `Redlock::inspect`, the search of `lock_any` and the explanation of a refusal all read keys this way. Each
+//! of them takes the replies as they arrive, and stops as soon as it knows enough. An inspection casts no
+//! votes and writes nothing, so it needs no cleanup when it is dropped.
 
 use std::time::Duration;
 
@@ -21,12 +21,13 @@ use crate::{
 /// The position of a node, and the state of each key on it.
 type Reply = (usize, Result<Vec<KeyState>, BackendError>);
 
-/// Requests for the state of the same keys on several nodes.
+/// A set of requests that read the state of the same keys from several nodes.
 pub(crate) struct Inspection<'a> {
     nodes: &'a Nodes,
     keys: &'a Resources,
     timeout: Duration,
     in_flight: FuturesUnordered<BoxFuture<'a, Reply>>,
+    /// The timeout for all requests. It starts at the first call to `next` after a request was added.
     timer: Option<BoxFuture<'static, ()>>,
 }
 

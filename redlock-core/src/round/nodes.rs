@@ -1,5 +1,9 @@
-//! The nodes of one lock manager, and requests to all of them at once. The ledger of the claim records their
-//! replies.
+//! The list of a lock manager's nodes, with the settings, telemetry and random number source that all of its
+//! locks share.
+//!
+//! Methods such as `acquire_all` and `release_all` prepare one request to the nodes and return it as a
+//! `FanOut`. They send nothing themselves: the request goes out when the `FanOut` is first polled. Releases
+//! and requests to shorten a lock also go out if the `FanOut` is dropped.
 
 use std::{
     fmt,
@@ -34,22 +38,23 @@ use crate::{
     telemetry::Telemetry,
     token::{
         Token,
-        entropy::{Draw, Entropy},
+        entropy::{Entropy, EntropyRng},
     },
     validation_error::InvalidRequest,
 };
 
-/// Everything that the locks of one manager share.
+/// The nodes of one lock manager, and the other state that all of its locks share.
 pub(crate) struct Nodes {
     settings: Arc<Settings>,
     telemetry: Arc<Telemetry>,
     entropy: Entropy,
     nodes: Arc<[Arc<Node>]>,
+    /// The schedulers that extend locks automatically, one for each async runtime.
     pub(crate) extenders: PerRuntime<Extender>,
 }
 
 impl Nodes {
-    /// `label`: the manager's, for operators.
+    /// Creates one node for each backend. `label` identifies the lock manager in events and metrics.
     pub(crate) fn new(
         settings: Settings,
         backends: Vec<Box<dyn LockBackend>>,
@@ -92,11 +97,13 @@ impl Nodes {
         self.settings.drift
     }
 
+    /// Returns how long a node may take to reply to a request for a lock with this TTL.
     pub(crate) fn timeout(&self, ttl: Ttl) -> Duration {
         self.settings.timeout(ttl)
     }
 
-    /// As [`Nodes::timeout`], for a call that locks: its first request may have to connect.
+    /// Returns how long a node may take to reply to an acquire request. Until a quorum of the nodes have
+    /// connected, the timeout is longer than usual, because the request may have to open a connection first.
     pub(crate) fn locking_timeout(&self, ttl: Ttl) -> Duration {
         let timeout = self.timeout(ttl);
         let connected = self.nodes.iter().filter(|node| node.has_connected()).count();
@@ -107,25 +114,28 @@ impl Nodes {
         &self.telemetry
     }
 
-    pub(crate) fn with_entropy<T>(&self, draw: impl FnOnce(&mut Draw<'_>) -> T) -> T {
-        self.entropy.draw(draw)
+    /// Calls `draw` with the lock manager's random number generator.
+    pub(crate) fn with_entropy<T>(&self, draw: impl FnOnce(&mut EntropyRng<'_>) -> T) -> T {
+        self.entropy.with_rng(draw)
     }
 
-    /// A random number from 0 to `width`.
-    pub(crate) fn draw(&self, width: u64) -> u64 {
-        self.with_entropy(|rng| rng.random_range(0..=width))
+    /// Returns a random number from 0 to `max`, inclusive.
+    pub(crate) fn random_up_to(&self, max: u64) -> u64 {
+        self.with_entropy(|rng| rng.random_range(0..=max))
     }
 
-    /// A random time up to `most`.
-    pub(crate) fn draw_time(&self, most: Duration) -> Duration {
-        Duration::from_nanos(self.draw(u64::try_from(most.as_nanos()).unwrap_or(u64::MAX)))
+    /// Returns a random duration from zero to `max`, inclusive.
+    pub(crate) fn random_delay(&self, max: Duration) -> Duration {
+        Duration::from_nanos(self.random_up_to(u64::try_from(max.as_nanos()).unwrap_or(u64::MAX)))
     }
 
+    /// Validates a TTL that the user requested.
     pub(crate) fn ttl(&self, ttl: Duration) -> Result<Ttl, InvalidRequest> {
         self.settings.ttl(ttl)
     }
 
-    pub(crate) fn works_in_the_background(&self) -> bool {
+    /// Returns whether any background request or release is unfinished. `Redlock::idle` waits for them.
+    pub(crate) fn has_background_work(&self) -> bool {
         Arc::strong_count(&self.settings.background) > 1
     }
 
@@ -133,11 +143,12 @@ impl Nodes {
         &self.settings
     }
 
+    /// Returns the rules, such as the restart guard, that decide whether a node may vote on new locks.
     pub(crate) fn admission(&self) -> &Admission {
         &self.settings.admission
     }
 
-    /// A new claim with a token of its own.
+    /// Creates the claim for a new attempt, with a fresh random lock token.
     pub(crate) fn claim(
         &self,
         resources: Resources,
@@ -149,17 +160,17 @@ impl Nodes {
         Arc::new(Claim::new(resources, token, ttl, self.len()).with_note(note).sharing(shared))
     }
 
-    /// Whether each lock has a fencing token.
+    /// Returns whether the lock manager is configured to give every lock a fencing token.
     pub(crate) fn always_fences(&self) -> bool {
         self.settings.fencing.always
     }
 
-    /// How many nodes have to have a fencing token.
+    /// Returns the number of nodes that must agree on a fencing token.
     pub(crate) fn fence_quorum(&self) -> usize {
         self.settings.fencing.quorum(self.len())
     }
 
-    /// A node without counters makes no fencing tokens.
+    /// Fails if any node's backend does not support fencing tokens.
     pub(crate) fn check_fencing(&self) -> Result<(), InvalidRequest> {
         match self.nodes.iter().find(|node| !node.backend.can_fence()) {
             Some(node) => Err(InvalidRequest::FencingUnsupported { node: node.label() }),
@@ -167,7 +178,8 @@ impl Nodes {
         }
     }
 
-    /// A node that knows no readers would keep them from each other.
+    /// Fails if any node's backend does not support shared locks. Such a node would treat readers as
+    /// exclusive holders, so they would block each other.
     pub(crate) fn check_sharing(&self) -> Result<(), InvalidRequest> {
         match self.nodes.iter().find(|node| !node.backend.can_share()) {
             Some(node) => Err(InvalidRequest::SharingUnsupported { node: node.label() }),
@@ -175,7 +187,7 @@ impl Nodes {
         }
     }
 
-    /// A node that cannot store notes has no place for one.
+    /// Fails if any node's backend cannot store notes.
     pub(crate) fn check_notes(&self) -> Result<(), InvalidRequest> {
         match self.nodes.iter().find(|node| !node.backend.can_annotate()) {
             Some(node) => Err(InvalidRequest::NotesUnsupported { node: node.label() }),
@@ -183,18 +195,20 @@ impl Nodes {
         }
     }
 
-    /// Writes the claim's keys on all nodes. With a proposal for the fencing token, they count.
+    /// Writes the claim's keys on all nodes. If there is a `proposal` for the fencing token, the nodes also
+    /// advance their fencing counters.
     pub(crate) fn acquire_all(&self, claim: &Arc<Claim>, proposal: Option<u64>, timeout: Duration) -> FanOut {
-        self.ask(None, claim, Action::Acquire(claim.ledger.ttl(), proposal), timeout)
+        self.fan_out(None, claim, Action::Acquire(claim.ledger.ttl(), proposal), timeout)
     }
 
-    /// Raises the counters of the claim's resources on all nodes.
+    /// Raises the fencing counters of the claim's resources on all nodes.
     pub(crate) fn raise_all(&self, claim: &Arc<Claim>, to: NonZeroU64, timeout: Duration) -> FanOut {
-        self.ask(None, claim, Action::Raise(to), timeout)
+        self.fan_out(None, claim, Action::Raise(to), timeout)
     }
 
-    /// Writes the keys of a lock that is held on nodes that have lost them, unless it is being released.
-    pub(crate) fn put_back(
+    /// Writes the keys of a held lock to the given nodes, which do not have them. Nothing is written if the
+    /// lock has ended or its release has started.
+    pub(crate) fn restore(
         &self,
         nodes: Vec<usize>,
         claim: &Arc<Claim>,
@@ -202,7 +216,7 @@ impl Nodes {
         ttl: Ttl,
         timeout: Duration,
     ) -> FanOut {
-        self.ask(Some(nodes), claim, Action::PutBack(ttl, fence), timeout)
+        self.fan_out(Some(nodes), claim, Action::Restore(ttl, fence), timeout)
     }
 
     /// Extends the claim's keys on all nodes.
@@ -214,7 +228,7 @@ impl Nodes {
         timeout: Duration,
     ) -> FanOut {
         claim.ledger.raise_ttl(ttl);
-        self.ask(None, claim, Action::Extend(ttl, fence), timeout)
+        self.fan_out(None, claim, Action::Extend(ttl, fence), timeout)
     }
 
     /// Returns whether every node can make a key expire sooner.
@@ -224,10 +238,10 @@ impl Nodes {
 
     /// Makes the claim's keys expire within `ttl` on all nodes.
     pub(crate) fn shorten_all(&self, claim: &Arc<Claim>, ttl: Ttl) -> FanOut {
-        self.ask(None, claim, Action::Shorten(ttl), self.timeout(claim.ledger.ttl())).run_on_drop()
+        self.fan_out(None, claim, Action::Shorten(ttl), self.timeout(claim.ledger.ttl())).run_on_drop()
     }
 
-    /// Replaces the token of `old` with the claim's on all nodes.
+    /// Replaces the lock token of `old` with the lock token of `claim` on all nodes.
     pub(crate) fn replace_all(
         &self,
         claim: &Arc<Claim>,
@@ -235,58 +249,69 @@ impl Nodes {
         ttl: Ttl,
         timeout: Duration,
     ) -> FanOut {
-        self.ask(None, claim, Action::Replace(old.clone(), ttl), timeout)
+        self.fan_out(None, claim, Action::Replace(old.clone(), ttl), timeout)
     }
 
-    /// Removes the claim's keys on all nodes. It is retried in the background on nodes that fail.
+    /// Releases the claim's keys on all nodes. If a node fails, the release is retried in the background.
     pub(crate) fn release_all(&self, claim: &Arc<Claim>) -> FanOut {
-        self.ask(None, claim, Action::Release, self.timeout(claim.ledger.ttl())).run_on_drop()
+        self.fan_out(None, claim, Action::Release, self.timeout(claim.ledger.ttl())).run_on_drop()
     }
 
-    /// As [`Nodes::release_all`], but on some nodes only.
+    /// Releases the claim's keys on the given nodes. If a node fails, the release is retried in the
+    /// background.
     pub(crate) fn release_from(&self, claim: &Arc<Claim>, nodes: Vec<usize>) -> FanOut {
-        self.ask(Some(nodes), claim, Action::Release, self.timeout(claim.ledger.ttl())).run_on_drop()
+        self.fan_out(Some(nodes), claim, Action::Release, self.timeout(claim.ledger.ttl())).run_on_drop()
     }
 
-    /// Returns the pending releases that must be sent ahead of an acquire of these resources.
+    /// Returns the pending releases that must be sent before an attempt to acquire these resources.
     ///
-    /// After a failed unlock, this manager's own keys are still on the nodes. They would refuse the acquire
-    /// until the reaper retries the release.
+    /// After a failed unlock, this manager's own keys are still on the nodes. The nodes would refuse the new
+    /// attempt until the reaper retries the release.
     pub(crate) fn releases_ahead_of(&self, resources: &Resources) -> Vec<FanOut> {
         let mut releases = Vec::new();
         for node in self.iter() {
             for claim in node.cleanup.blocking(resources) {
                 let timeout = self.timeout(claim.ledger.ttl());
-                releases.push(self.ask(Some(vec![node.position]), &claim, Action::ReleaseAgain, timeout));
+                releases.push(self.fan_out(Some(vec![node.position]), &claim, Action::RetryRelease, timeout));
             }
         }
         releases
     }
 
-    /// A proposal for the nodes' counters: it has no say in what is a fencing token, but spares the second
-    /// trip in most rounds.
+    /// Returns the value to propose for the nodes' fencing counters: the wall-clock time in microseconds.
+    ///
+    /// Correctness does not depend on the clock. The proposal only makes it likely that all nodes arrive at
+    /// the same counter, which saves the second round trip that would otherwise be needed to align them.
     pub(crate) fn fence_proposal(&self) -> u64 {
         u64::try_from(self.runtime().unix_time().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// Runs a task that [`Redlock::idle`](crate::Redlock::idle) waits for. It takes its first step here,
-    /// where the runtime can do that.
+    /// Spawns a task that [`Redlock::idle`](crate::Redlock::idle) waits for. If the runtime supports it, the
+    /// task is polled once before this function returns, so that its requests are sent at once.
     pub(crate) fn run_in_background(&self, task: impl Future<Output = ()> + Send + 'static) {
         let background = self.settings.background.clone();
         self.runtime().spawn_eagerly(Box::pin(async move {
-            // It may run in a destructor, at the end of a thread, where a panic would end the process.
+            // The first poll may run in a destructor while a thread exits, where a panic would abort the
+            // process.
             drop(AssertUnwindSafe(task).catch_unwind().await);
             drop(background);
         }));
     }
 
-    fn ask(&self, only: Option<Vec<usize>>, claim: &Arc<Claim>, action: Action, timeout: Duration) -> FanOut {
+    /// Prepares a request to all nodes, or to the positions listed in `only`.
+    fn fan_out(
+        &self,
+        only: Option<Vec<usize>>,
+        claim: &Arc<Claim>,
+        action: Action,
+        timeout: Duration,
+    ) -> FanOut {
         let request = Request { claim: claim.clone(), action, timeout };
         FanOut::new(self.settings.clone(), self.nodes.clone(), only, request)
     }
 }
 
-/// Their names.
+/// Lists the names of the nodes.
 impl fmt::Debug for Nodes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut names = f.debug_list();

@@ -1,4 +1,8 @@
-//! Retrying a node's pending releases, in the background.
+//! The reaper is a background task that retries the failed releases of one node, so that leftover keys do not
+//! block other clients until their TTL expires.
+//!
+//! A reaper is spawned when a release is added to the node's cleanup queue, and exits when the queue is
+//! empty. It sends one release at a time, and backs off exponentially while the node keeps failing.
 
 use std::{future::poll_fn, slice, sync::Arc, time::Duration};
 
@@ -9,16 +13,16 @@ use crate::{
         claim::Claim,
         cleanup::{PendingRelease, Queue},
         node::Node,
-        request::{Action, Request, Sent},
+        request::{Action, NodeRequest, Request},
     },
     runtime::within,
 };
 
-/// Schedules another release of the claim's keys on a node.
+/// Queues a retry of the claim's release on `node`, and spawns a reaper if the node needs one.
 pub(crate) fn schedule_release(node: &Arc<Node>, claim: &Arc<Claim>) {
     let settings = &node.settings;
     let now = settings.now();
-    let due = now + settings.timeout(claim.ledger.ttl()).min(MAX_PAUSE);
+    let due = now + settings.timeout(claim.ledger.ttl()).min(MAX_BACKOFF);
     let pending = PendingRelease::new(claim.clone(), now, due);
     let is_stored = claim.ledger.is_written(node.position);
     let add = |queue: &mut Queue| {
@@ -27,51 +31,55 @@ pub(crate) fn schedule_release(node: &Arc<Node>, claim: &Arc<Claim>) {
         }
         queue.add(pending, now)
     };
-    if let Some(shift) = with_queue(node, add) {
-        settings.runtime.spawn(Box::pin(Reaper { node: node.clone(), shift }.run()));
+    if let Some(id) = with_queue(node, add) {
+        settings.runtime.spawn(Box::pin(Reaper { node: node.clone(), id }.run()));
     }
 }
 
-/// Retries one node's pending releases, one after the other, and less and less often while it does not reply.
+/// The task that retries the pending releases of one node.
 struct Reaper {
     node: Arc<Node>,
-    shift: u64,
+    /// The ID that the queue assigned to this reaper. The queue uses it to recognize a reaper that was
+    /// replaced.
+    id: u64,
 }
 
 impl Reaper {
+    /// Retries releases until the queue is empty or another reaper has replaced this one.
     async fn run(self) {
         let (node, settings) = (&self.node, &self.node.settings);
-        let mut pause = Duration::ZERO;
+        let mut backoff = Duration::ZERO;
         loop {
             let now = settings.now();
-            let Some(mut pending) = with_queue(node, |queue| queue.first(self.shift, now)) else {
+            let Some(mut pending) = with_queue(node, |queue| queue.next_release(self.id, now)) else {
                 break;
             };
-            let early = pending.due.saturating_duration_since(now);
-            if !early.is_zero() {
-                settings.runtime.sleep(early).await;
+            let until_due = pending.due.saturating_duration_since(now);
+            if !until_due.is_zero() {
+                settings.runtime.sleep(until_due).await;
                 continue;
             }
             let timeout = settings.timeout(pending.claim.ledger.ttl());
-            with_queue(node, |queue| queue.go(self.shift, now + timeout));
-            match release_again(node, &pending.claim).await {
+            with_queue(node, |queue| queue.check_in(self.id, now + timeout));
+            match retry_release(node, &pending.claim).await {
                 NodeOutcome::Failed(error) => {
-                    pause = match error.kind() {
-                        // A person has to fix it, which takes time.
-                        BackendErrorKind::Rejected => MAX_PAUSE,
+                    backoff = match error.kind() {
+                        // A rejection lasts until an operator fixes the configuration, so a quick retry is
+                        // pointless.
+                        BackendErrorKind::Rejected => MAX_BACKOFF,
                         BackendErrorKind::Indeterminate | BackendErrorKind::Transient => {
-                            (pause * 2).clamp(timeout.min(MAX_PAUSE), MAX_PAUSE)
+                            (backoff * 2).clamp(timeout.min(MAX_BACKOFF), MAX_BACKOFF)
                         }
                     };
-                    if pending.claim.ledger.is_unsettled(node.position) {
-                        pending.keys_may_come_now(settings.now());
+                    if pending.claim.ledger.is_write_uncertain(node.position) {
+                        pending.extend_expiry(settings.now());
                     }
                     with_queue(node, |queue| queue.postpone(pending));
-                    settings.runtime.sleep(pause).await;
+                    settings.runtime.sleep(backoff).await;
                 }
                 _ => {
-                    with_queue(node, |queue| queue.settle(&pending));
-                    pause = Duration::ZERO;
+                    with_queue(node, |queue| queue.complete(&pending));
+                    backoff = Duration::ZERO;
                 }
             }
         }
@@ -79,27 +87,28 @@ impl Reaper {
 }
 
 impl Drop for Reaper {
-    /// A task that is dropped halfway leaves the rest to the next one.
+    /// Unregisters the reaper, so that the next pending release spawns a new one. This matters if the task is
+    /// dropped before the queue is empty, for example because its runtime shuts down.
     fn drop(&mut self) {
-        with_queue(&self.node, |queue| queue.end(self.shift));
+        with_queue(&self.node, |queue| queue.reaper_exited(self.id));
     }
 }
 
-/// Releases the claim's keys on a node once more.
-async fn release_again(node: &Arc<Node>, claim: &Arc<Claim>) -> NodeOutcome {
+/// Sends one retry of the claim's release to `node`, and waits for the reply or the timeout.
+async fn retry_release(node: &Arc<Node>, claim: &Arc<Claim>) -> NodeOutcome {
     let timeout = node.settings.timeout(claim.ledger.ttl());
-    let request = Request { claim: claim.clone(), action: Action::ReleaseAgain, timeout };
-    let mut sent = Sent::new(node, slice::from_ref(node), &request);
-    let finished = within(&*node.settings.runtime, timeout, poll_fn(|cx| sent.poll(cx))).await;
-    finished.unwrap_or_else(|| sent.cut_off()).reply.outcome
+    let request = Request { claim: claim.clone(), action: Action::RetryRelease, timeout };
+    let mut node_request = NodeRequest::new(node, slice::from_ref(node), &request);
+    let finished = within(&*node.settings.runtime, timeout, poll_fn(|cx| node_request.poll(cx))).await;
+    finished.unwrap_or_else(|| node_request.time_out()).reply.outcome
 }
 
-/// Reads or changes a node's queue.
+/// Calls `change` with the node's cleanup queue locked, and reports the queue's new length to the telemetry.
 fn with_queue<T>(node: &Node, change: impl FnOnce(&mut Queue) -> T) -> T {
     let (output, before, after) = node.cleanup.with(change);
     node.telemetry.pending_releases(node.position, before, after);
     output
 }
 
-/// The longest pause for a node that does not reply.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// The longest delay before a retry.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);

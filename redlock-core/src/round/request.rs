@@ -1,4 +1,9 @@
-//! The request of a round to one node: what is asked, and what the ledger learns of it.
+//! Sends a round's request to a single node.
+//!
+//! `Request` describes what to send, and is the same for every node of the round. `NodeRequest` drives the
+//! request on one node: it checks with the claim's ledger that the request may be sent, calls the backend,
+//! and resends once if the connection breaks. It then records the outcome in the ledger, in the node's health
+//! and in the telemetry.
 
 use std::{
     num::NonZeroU64,
@@ -17,55 +22,60 @@ use crate::{
     error::reply::{NodeOutcome, NodeReply},
     round::{
         claim::Claim,
-        node::{Asked, Node},
+        node::{InFlightRequest, Node},
     },
     rules::{drift::Ttl, quorum::quorum},
     telemetry::{Moment, Verb},
 };
 
-/// What the nodes of a round are asked.
+/// The request that a round sends to each of its nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
     pub(crate) claim: Arc<Claim>,
     pub(crate) action: Action,
-    /// How long each node may take.
+    /// How long each node may take to reply.
     pub(crate) timeout: Duration,
 }
 
+/// The operation that a request performs on the claim's keys.
 #[derive(Clone, Debug)]
 pub(crate) enum Action {
-    /// Writes the claim's keys. With a proposal, the nodes count.
+    /// Writes the keys. If a fencing token is proposed, the node also advances its fencing counters.
     Acquire(Ttl, Option<u64>),
-    /// Writes them, and the counters of a lock with a fencing token, on a node that has lost them, unless the
-    /// lock has ended.
-    PutBack(Ttl, Option<NonZeroU64>),
-    /// Extends them, and raises the counters of a lock with a fencing token.
+    /// Writes a held lock's keys to a node that does not have them. If the lock has a fencing token, the
+    /// token is proposed for the node's counters. The request is not sent if the lock has ended.
+    Restore(Ttl, Option<NonZeroU64>),
+    /// Extends the keys. If the lock has a fencing token, the node also raises its counters to that token.
     Extend(Ttl, Option<NonZeroU64>),
     /// Makes the keys expire within this TTL.
     Shorten(Ttl),
-    /// Raises the counters.
+    /// Raises the node's fencing counters to this value.
     Raise(NonZeroU64),
-    /// Replaces the token of another claim with the claim's.
+    /// Takes over the keys of the given claim, by replacing its lock token with the token of the request's
+    /// claim.
     Replace(Arc<Claim>, Ttl),
+    /// Deletes the keys if they still hold the claim's lock token.
     Release,
-    /// Releases keys whose release is pending.
-    ReleaseAgain,
+    /// Retries a release from the node's cleanup queue. Unlike `Release`, a retry does not update the ledger.
+    RetryRelease,
 }
 
 impl Request {
+    /// Returns the name of the operation in events and metrics.
     fn verb(&self) -> Verb {
         match self.action {
-            Action::Acquire(..) | Action::PutBack(..) => Verb::Acquire,
+            Action::Acquire(..) | Action::Restore(..) => Verb::Acquire,
             Action::Extend(..) => Verb::Extend,
             Action::Shorten(_) => Verb::Shorten,
             Action::Raise(_) => Verb::Raise,
             Action::Replace(..) => Verb::Replace,
-            Action::Release | Action::ReleaseAgain => Verb::Release,
+            Action::Release | Action::RetryRelease => Verb::Release,
         }
     }
 
-    /// Calls the backend, which leaves the timeout to the caller.
-    fn call<'a>(&'a self, node: &'a Node) -> InFlight<'a> {
+    /// Calls the backend method for this action. The backend is told that it need not enforce the timeout,
+    /// because the round does.
+    fn call<'a>(&'a self, node: &'a Node) -> BackendCall<'a> {
         let Self { claim, action, timeout } = self;
         let (backend, resources, token) = (&*node.backend, &claim.resources, &claim.token);
         let shared = claim.shared;
@@ -73,61 +83,65 @@ impl Request {
         let caller_enforces_timeout = true;
         let acquire = |ttl: &Ttl, proposal: Option<u64>| {
             let acquire = Acquire::new(resources, token, ttl.get(), *timeout);
-            let again = matches!(action, Action::PutBack(..));
+            let again = matches!(action, Action::Restore(..));
             let acquire = Acquire { caller_enforces_timeout, shared, names_holder: !again, again, ..acquire };
             match proposal {
-                Some(proposal) => InFlight::Fenced(backend.acquire_fenced(AcquireFenced::new(
+                Some(proposal) => BackendCall::Fenced(backend.acquire_fenced(AcquireFenced::new(
                     acquire,
                     proposal,
                     counter_ttl,
                 ))),
-                None => InFlight::Write(backend.acquire(acquire)),
+                None => BackendCall::Write(backend.acquire(acquire)),
             }
         };
         match action {
             Action::Acquire(ttl, proposal) => acquire(ttl, *proposal),
-            // A node without the key grants it anew; its counter must reach at least this lock's fencing
-            // token.
-            Action::PutBack(ttl, fence) => acquire(ttl, fence.map(NonZeroU64::get)),
+            // A restore is sent as an acquire request. Proposing the lock's fencing token brings the node's
+            // counters up to at least that value.
+            Action::Restore(ttl, fence) => acquire(ttl, fence.map(NonZeroU64::get)),
             Action::Extend(ttl, fence) => {
                 let extend = Extend::new(resources, token, ttl.get(), *timeout);
                 let extend = Extend { caller_enforces_timeout, shared, ..extend };
                 match fence {
                     Some(fence) => {
-                        InFlight::Fenced(backend.raise(Raise::extending(extend, *fence, counter_ttl)))
+                        BackendCall::Fenced(backend.raise(Raise::extending(extend, *fence, counter_ttl)))
                     }
-                    None => InFlight::Write(backend.extend(extend)),
+                    None => BackendCall::Write(backend.extend(extend)),
                 }
             }
             Action::Shorten(ttl) => {
                 let shorten = Shorten::new(resources, token, ttl.get(), *timeout);
-                InFlight::Write(backend.shorten(Shorten { caller_enforces_timeout, shared, ..shorten }))
+                BackendCall::Write(backend.shorten(Shorten { caller_enforces_timeout, shared, ..shorten }))
             }
             Action::Raise(to) => {
                 let raise = Raise::new(resources, token, *to, counter_ttl, *timeout);
-                InFlight::Fenced(backend.raise(Raise { caller_enforces_timeout, ..raise }))
+                BackendCall::Fenced(backend.raise(Raise { caller_enforces_timeout, ..raise }))
             }
             Action::Replace(old, ttl) => {
                 let replace = Replace::new(resources, &old.token, token, ttl.get(), *timeout);
-                InFlight::Write(backend.replace(Replace { caller_enforces_timeout, shared, ..replace }))
+                BackendCall::Write(backend.replace(Replace { caller_enforces_timeout, shared, ..replace }))
             }
-            Action::Release | Action::ReleaseAgain => {
+            Action::Release | Action::RetryRelease => {
                 let release = Release::new(resources, token, *timeout);
-                InFlight::Removal(backend.release(Release { caller_enforces_timeout, shared, ..release }))
+                BackendCall::Removal(backend.release(Release { caller_enforces_timeout, shared, ..release }))
             }
         }
     }
 
-    /// Takes the tokens out of an error, whatever the backend has put into it.
+    /// Removes the lock tokens from an error message. A backend may have quoted them, and anyone who reads a
+    /// lock token in a log could release the lock.
     fn redact(&self, error: &mut BackendError) {
-        error.cut_out(&self.claim.token);
+        error.redact_in_place(&self.claim.token);
         if let Action::Replace(old, _) = &self.action {
-            error.cut_out(&old.token);
+            error.redact_in_place(&old.token);
         }
     }
 
-    /// Tells the ledger that the request goes to one of the nodes. When it does not, returns what stands for
-    /// the reply: [`Pending`](NodeOutcome::Pending) when the lock has ended.
+    /// Decides whether to send the request to `node`, and records the decision in the ledger.
+    ///
+    /// If the request must not be sent, returns the outcome to report in place of a reply: `Failed` for an
+    /// acquire on a node with too large a backlog, `Pending` for a restore that the ledger forbids, and
+    /// `NotHeld` for a release on a node that cannot have the keys.
     fn begin(&self, node: &Node, nodes: &[Arc<Node>]) -> Result<(), NodeOutcome> {
         let (ledger, position) = (&self.claim.ledger, node.position);
         match &self.action {
@@ -136,8 +150,8 @@ impl Request {
                     Some(_) => node.settings.fencing.quorum(nodes.len()),
                     None => quorum(nodes.len()),
                 };
-                if node.is_left_behind(nodes, quorum) {
-                    ledger.leave_out(position);
+                if node.should_skip(nodes, quorum) {
+                    ledger.skip(position);
                     let message =
                         "request not sent: too many earlier requests to this server are still unanswered";
                     return Err(NodeOutcome::Failed(BackendError::new(BackendErrorKind::Transient, message)));
@@ -145,37 +159,40 @@ impl Request {
                 ledger.begin_write(position);
             }
             Action::Replace(..) => ledger.begin_write(position),
-            Action::PutBack(..) if !ledger.begin_rewrite(position) => return Err(NodeOutcome::Pending),
+            Action::Restore(..) if !ledger.begin_rewrite(position) => return Err(NodeOutcome::Pending),
             Action::Release if !ledger.begin_removal(position) => return Err(NodeOutcome::NotHeld),
-            Action::PutBack(..) | Action::Release => {}
-            Action::Extend(..) | Action::Shorten(_) | Action::Raise(_) | Action::ReleaseAgain => {}
+            Action::Restore(..) | Action::Release => {}
+            Action::Extend(..) | Action::Shorten(_) | Action::Raise(_) | Action::RetryRelease => {}
         }
         Ok(())
     }
 
-    /// Whether it may be sent once more, after its connection has ended. The first one may have been
-    /// executed: each is idempotent in the token, but keys must not be written behind their release.
-    fn may_repeat(&self, node: usize) -> bool {
+    /// Returns whether the request may be sent again after its connection broke.
+    ///
+    /// The node may have executed the first request, but executing a request twice with the same lock token
+    /// is harmless. The only danger is a write that follows the release, because it would leave the keys
+    /// behind.
+    fn may_resend(&self, node: usize) -> bool {
         match self.action {
-            Action::Acquire(..) | Action::PutBack(..) | Action::Replace(..) => {
-                self.claim.ledger.repeat_write(node)
+            Action::Acquire(..) | Action::Restore(..) | Action::Replace(..) => {
+                self.claim.ledger.begin_resend(node)
             }
             Action::Extend(..)
             | Action::Shorten(_)
             | Action::Raise(_)
             | Action::Release
-            | Action::ReleaseAgain => true,
+            | Action::RetryRelease => true,
         }
     }
 
-    /// Tells the ledger what came of it. Returns whether another release is needed.
+    /// Records the outcome in the ledger. Returns whether the release must be retried on the node.
     fn end(&self, node: usize, outcome: &NodeOutcome) -> bool {
         let ledger = &self.claim.ledger;
         match &self.action {
-            Action::Acquire(..) | Action::PutBack(..) => ledger.finish_write(node, outcome),
+            Action::Acquire(..) | Action::Restore(..) => ledger.finish_write(node, outcome),
             Action::Replace(old, _) => {
                 if let NodeOutcome::Granted = outcome {
-                    old.ledger.replaced(node);
+                    old.ledger.mark_replaced(node);
                 }
                 ledger.finish_write(node, outcome)
             }
@@ -184,18 +201,19 @@ impl Request {
                 false
             }
             Action::Release => ledger.finish_removal(node, outcome),
-            Action::Shorten(_) | Action::ReleaseAgain => false,
+            Action::Shorten(_) | Action::RetryRelease => false,
         }
     }
 }
 
-/// A request to one node, of those that a round asks.
-pub(crate) struct Sent<'a> {
+/// The part of a round that concerns one node: its request, from the first poll until the reply or timeout.
+pub(crate) struct NodeRequest<'a> {
     node: &'a Arc<Node>,
+    /// All nodes of the round, which are needed to compare their backlogs with the backlog of `node`.
     nodes: &'a [Arc<Node>],
     request: &'a Request,
-    /// Since the first poll.
-    begun: Option<Begun<'a>>,
+    /// The state of the request once it has been sent, which happens at the first poll.
+    started: Option<Started<'a>>,
 }
 
 /// The result of a request to one node.
@@ -205,38 +223,42 @@ pub(crate) struct Finished {
     pub(crate) needs_release: bool,
 }
 
-struct Begun<'a> {
-    call: Option<InFlight<'a>>,
-    /// Why it was sent once more, if it was.
+/// The state of a request that has been sent.
+struct Started<'a> {
+    /// The backend's future. It is `None` before the backend is called and after it has replied.
+    call: Option<BackendCall<'a>>,
+    /// The connection error of the first try, if the request was resent. A request is resent at most once.
     disconnected: Option<BackendError>,
     start: Moment,
-    asked: Asked,
+    in_flight: InFlightRequest,
 }
 
-impl<'a> Sent<'a> {
+impl<'a> NodeRequest<'a> {
     pub(crate) fn new(node: &'a Arc<Node>, nodes: &'a [Arc<Node>], request: &'a Request) -> Self {
-        Self { node, nodes, request, begun: None }
+        Self { node, nodes, request, started: None }
     }
 
-    /// The first poll calls the backend. One that panics has failed, like one without a reply, because its
-    /// panic must not end a round halfway.
+    /// Drives the request. The first poll calls the backend.
+    ///
+    /// A panic in the backend is reported as a failure of this node, so that it cannot end the round before
+    /// the other nodes have been handled.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Finished> {
-        let Self { node, nodes, request, begun } = self;
-        if begun.is_none()
+        let Self { node, nodes, request, started } = self;
+        if started.is_none()
             && let Err(outcome) = request.begin(node, nodes)
         {
             return Poll::Ready(Finished { reply: node.reply(outcome), needs_release: false });
         }
-        let begun = begun.get_or_insert_with(|| Begun {
+        let started = started.get_or_insert_with(|| Started {
             call: None,
             disconnected: None,
             start: Moment::now(&*node.settings.runtime),
-            asked: node.ask(),
+            in_flight: node.begin_request(),
         });
         let polled = catch_unwind(AssertUnwindSafe(|| {
-            let polled = begun.call.get_or_insert_with(|| request.call(node)).poll(node, cx);
+            let polled = started.call.get_or_insert_with(|| request.call(node)).poll(node, cx);
             if polled.is_ready() {
-                begun.call = None;
+                started.call = None;
             }
             polled
         }));
@@ -245,72 +267,74 @@ impl<'a> Sent<'a> {
             Ok(Poll::Ready(reply)) => reply,
             Err(panic) => node.failed(BackendError::panicked(&*panic)),
         };
-        match (&reply.outcome, begun.disconnected.take()) {
+        match (&reply.outcome, started.disconnected.take()) {
             (NodeOutcome::Failed(error), None)
-                if error.is_disconnected() && request.may_repeat(node.position) =>
+                if error.is_disconnected() && request.may_resend(node.position) =>
             {
-                begun.disconnected = Some(error.clone());
+                started.disconnected = Some(error.clone());
                 return self.poll(cx);
             }
-            // The first release may have removed the keys.
+            // A resent release may find nothing because the first try deleted the keys. `NotHeld` would
+            // wrongly suggest that the lock was lost, so report the connection error instead.
             (NodeOutcome::NotHeld, Some(error)) if !error.is_unsent() => reply = node.failed(error),
             _ => {}
         }
         Poll::Ready(self.finish(reply))
     }
 
-    /// Ends a request that has used up its timeout.
-    pub(crate) fn cut_off(&mut self) -> Finished {
-        let cut = catch_unwind(AssertUnwindSafe(|| {
-            if let Some(begun) = &mut self.begun {
-                begun.call = None;
+    /// Cancels the request because its timeout has expired, and reports the node as failed.
+    pub(crate) fn time_out(&mut self) -> Finished {
+        let timeout_error = catch_unwind(AssertUnwindSafe(|| {
+            if let Some(started) = &mut self.started {
+                started.call = None;
             }
             self.node.backend.timed_out(self.request.timeout)
         }));
-        self.finish(self.node.failed(cut.unwrap_or_else(|panic| BackendError::panicked(&*panic))))
+        self.finish(self.node.failed(timeout_error.unwrap_or_else(|panic| BackendError::panicked(&*panic))))
     }
 
     /// Records the reply in the node's health, in the telemetry and in the ledger.
     fn finish(&self, mut reply: NodeReply) -> Finished {
-        let Self { node, request, begun, .. } = self;
+        let Self { node, request, started, .. } = self;
         let outcome = &mut reply.outcome;
         if let NodeOutcome::Failed(error) = outcome {
             request.redact(error);
         }
-        if let Some(begun) = begun {
-            let informative = node.record(outcome, request.timeout, &begun.asked);
-            let (asked, now) =
+        if let Some(started) = started {
+            let informative = node.record(outcome, request.timeout, &started.in_flight);
+            let (labels, now) =
                 ((node.position, request.verb(), &request.claim.token), Moment::now(&*node.settings.runtime));
-            node.telemetry.answered(asked, [begun.start, now], outcome, informative);
+            node.telemetry.request_finished(labels, [started.start, now], outcome, informative);
         }
         let needs_release = request.end(node.position, outcome);
         Finished { reply, needs_release }
     }
 }
 
-/// The future of a method of the backend.
-enum InFlight<'a> {
-    Write(Replying<'a, AcquireReply>),
-    Fenced(Replying<'a, FencedReply>),
-    Removal(Replying<'a, ReleaseReply>),
+/// The future that a backend method returned, with one variant for each type of reply.
+enum BackendCall<'a> {
+    Write(ReplyFuture<'a, AcquireReply>),
+    Fenced(ReplyFuture<'a, FencedReply>),
+    Removal(ReplyFuture<'a, ReleaseReply>),
 }
 
-type Replying<'a, T> = Pin<Box<dyn Future<Output = Result<T, BackendError>> + Send + 'a>>;
+type ReplyFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, BackendError>> + Send + 'a>>;
 
-impl InFlight<'_> {
+impl BackendCall<'_> {
+    /// Polls the backend's future, and converts its result into a `NodeReply`.
     fn poll(&mut self, node: &Node, cx: &mut Context<'_>) -> Poll<NodeReply> {
         let (mut fence, mut holder) = (None, None);
         let outcome = match self {
             Self::Write(reply) => ready!(reply.as_mut().poll(cx)).map(|reply| {
-                if let AcquireReply::HeldBy(who) = reply {
-                    holder = Some(who);
+                if let AcquireReply::HeldBy(current_holder) = reply {
+                    holder = Some(current_holder);
                 }
                 reply.into()
             }),
             Self::Fenced(reply) => ready!(reply.as_mut().poll(cx)).map(|reply| {
                 match reply {
                     FencedReply::Granted { counter } => fence = Some(counter),
-                    FencedReply::HeldBy(who) => holder = Some(who),
+                    FencedReply::HeldBy(current_holder) => holder = Some(current_holder),
                     FencedReply::Refused => {}
                 }
                 if fence.is_some() { NodeOutcome::Granted } else { NodeOutcome::Refused }

@@ -1,4 +1,8 @@
-//! Taking over a lock from another process.
+//! Takes over a lock that another process acquired and transferred to this process.
+//!
+//! The takeover is a round that replaces the old lock token with a new one on every node, so the keys are
+//! never free in between. Once a quorum has replaced the token, the old token is useless. Delayed requests
+//! from the previous process can no longer affect the lock, and the same lock cannot be taken over twice.
 
 use std::{
     num::NonZeroU64,
@@ -9,17 +13,20 @@ use std::{
 use crate::{
     backend::note::Note,
     error::{Error, LossCause},
-    round::{AcquireRound, Bounds, WonRound, claim::Claim, fencing::Fence, nodes::Nodes, votes::Votes},
+    round::{
+        AcquireRound, Bounds, SuccessfulRound, claim::Claim, fencing::Fence, nodes::Nodes, votes::Votes,
+    },
     rules::{drift::Ttl, quorum::Patience},
     telemetry::Verb,
 };
 
-/// A round that takes over a lock: it replaces the old token with one of its own. Once that happens on a
-/// quorum, the old token is used up, and requests under way for it no longer change the lock.
+/// A round that takes over a lock by replacing its lock token.
 ///
-/// When it is dropped without a win, the keys that it took are removed in the background.
+/// If the round is dropped before it succeeds, the keys that already hold the new token are released in the
+/// background.
 #[derive(Debug)]
 pub(crate) struct Takeover {
+    /// The claim with the previous process's lock token.
     old: Arc<Claim>,
     round: AcquireRound,
     ttl: Ttl,
@@ -28,8 +35,8 @@ pub(crate) struct Takeover {
 }
 
 impl Takeover {
-    /// The keys of the `old` claim have to live for at least `ttl`. It is the same hold, so the fencing token
-    /// stays.
+    /// Prepares to take over the keys of `old`, and to make them last for at least `ttl`. The lock keeps its
+    /// fencing token, because it is held without interruption.
     pub(crate) fn new(
         nodes: &Arc<Nodes>,
         old: Claim,
@@ -45,53 +52,62 @@ impl Takeover {
             nodes: nodes.clone(),
             claim,
             fan_out,
-            // Every node may vote: one that has the old token has not forgotten the lock.
+            // The restart guard does not apply: a node that still has the old token has not forgotten the
+            // lock.
             votes: Votes::new(nodes),
             verb: Verb::Replace,
-            fence: fence.map_or(Fence::None, Fence::Won),
-            bounds: Bounds { timeout, give_up: None, last_from: None, after_split_vote: false },
-            settled: false,
+            fence: fence.map_or(Fence::None, Fence::Agreed),
+            bounds: Bounds { timeout, deadline: None, last_attempt_from: None, after_split_vote: false },
+            is_finished: false,
         };
         Self { old, round, ttl, timeout, fence }
     }
 
+    /// Returns the claim with the new lock token.
     pub(crate) fn claim(&self) -> Arc<Claim> {
         self.round.claim.clone()
     }
 
-    /// Asks the nodes. It began at `start`, before which the clock was read.
-    pub(crate) async fn decide(mut self, start: Instant) -> Result<WonRound, Error> {
+    /// Runs the round. The validity counts from `start`, which the caller must have read from the clock
+    /// before this call.
+    pub(crate) async fn decide(mut self, start: Instant) -> Result<SuccessfulRound, Error> {
         let valid_until = start + self.round.nodes.drift().validity(self.ttl);
         let Self { round, .. } = &mut self;
-        let is_won = round.votes.collect(&mut round.fan_out, Some(valid_until), || Patience::Holder).await;
-        if is_won && round.keep() {
-            self.clear_up().await;
+        let has_quorum =
+            round.votes.collect(&mut round.fan_out, Some(valid_until), || Patience::Holder).await;
+        if has_quorum && round.keep() {
+            self.update_remaining_nodes().await;
             return Ok(self.round.accept(start, valid_until));
         }
         let (nodes, old) = (self.round.nodes.clone(), self.old);
-        let (rollback, mut lost) = self.round.roll_back();
-        // One that was won, and not held, was abandoned.
-        lost.no_quorum_holds |= is_won;
-        if lost.no_quorum_holds {
-            // No quorum has them, so the rest would only block all clients.
+        let (rollback, mut failed) = self.round.roll_back();
+        // If `has_quorum` is set here, the round was abandoned after a quorum had replaced the old token. The
+        // new token is being released, so the lock is lost.
+        failed.no_quorum_holds |= has_quorum;
+        if failed.no_quorum_holds {
+            // The lock is lost, so any keys that still hold the old token would only block other clients.
             drop(nodes.release_all(&old));
         }
         let claim = rollback.claim();
         rollback.begin().await;
-        if is_won {
-            return Err(lost.into_loss(&claim.resources, LossCause::Expired));
+        if has_quorum {
+            return Err(failed.into_loss(&claim.resources, LossCause::Expired));
         }
-        Err(lost.into_holder_error(&claim.resources))
+        Err(failed.into_holder_error(&claim.resources))
     }
 
-    /// Removes the old token from the nodes that did not replace it, behind the requests under way, and
-    /// writes the new one on those that refused. The requests start here, and complete in the background.
-    async fn clear_up(&mut self) {
+    /// Updates the nodes that have not replaced the token after a successful round: releases the old token
+    /// wherever it may remain, and writes the new token to the nodes that refused.
+    ///
+    /// The requests are sent after the replace requests that are still in flight, and finish in the
+    /// background.
+    async fn update_remaining_nodes(&mut self) {
         let Self { old, round, ttl, timeout, fence } = self;
         let nodes = &round.nodes;
         let refused = round.votes.refused();
-        let old_ones: Vec<usize> = (0..nodes.len()).filter(|node| old.ledger.may_be_written(*node)).collect();
-        nodes.release_from(old, old_ones).start().await;
-        nodes.put_back(refused, &round.claim, *fence, *ttl, *timeout).start().await;
+        let with_old_token: Vec<usize> =
+            (0..nodes.len()).filter(|node| old.ledger.may_be_written(*node)).collect();
+        nodes.release_from(old, with_old_token).start().await;
+        nodes.restore(refused, &round.claim, *fence, *ttl, *timeout).start().await;
     }
 }

@@ -1,55 +1,63 @@
-//! The votes of one round: this collects the replies, and [`Tally`] decides.
+//! Collects the replies of one round and turns them into votes.
+//!
+//! Not every grant is a vote. This module discards a grant that arrives after the deadline, comes from a node
+//! that may not vote (for example because of the restart guard), or comes from a server that has already
+//! voted. It passes the votes to a [`Tally`], which decides whether the round has succeeded.
 
 use std::{mem, sync::Arc, time::Instant};
 
 use crate::{
     backend::{BackendError, BackendErrorKind},
     error::{
-        LostRound,
+        FailedRound,
         reply::{NodeOutcome, NodeReply},
     },
     round::{fan_out::FanOut, node::Node, nodes::Nodes},
     rules::quorum::{Decision, Patience, Tally, quorum},
 };
 
-/// The votes of a round, and their replies.
+/// The replies that a round has received so far, and the tally of their votes.
 #[derive(Debug)]
 pub(crate) struct Votes {
     nodes: Arc<Nodes>,
     tally: Tally,
-    /// In the order in which they came.
+    /// The replies in the order in which they arrived.
     replies: Vec<NodeReply>,
-    /// Whether a node has to be [admitted](Nodes::admission) to vote.
-    admits: bool,
-    /// The clock at the last replies, if there is a deadline.
-    read: Option<Instant>,
-    /// The clock at the last grant or refusal, if there is a deadline.
+    /// Whether a node must pass the [admission rules](Nodes::admission) for its grant to count.
+    checks_admission: bool,
+    /// When the latest replies were received. Only a round with a deadline records this time.
+    last_received: Option<Instant>,
+    /// When the latest grant or refusal was received. Only a round with a deadline records this time.
     last_vote: Option<Instant>,
 }
 
 impl Votes {
+    /// Creates the votes for a round on an existing lock. The round needs a simple majority, and every node
+    /// may vote.
     pub(crate) fn new(nodes: &Arc<Nodes>) -> Self {
         Self {
             nodes: nodes.clone(),
             tally: Tally::new(nodes.len()),
             replies: Vec::with_capacity(nodes.len()),
-            admits: false,
-            read: None,
+            checks_admission: false,
+            last_received: None,
             last_vote: None,
         }
     }
 
-    /// The votes of a round that acquires: a node may have forgotten that somebody else has the lock.
-    /// One that is `fenced` may need more of them.
-    pub(crate) fn of_acquire(nodes: &Arc<Nodes>, fenced: bool) -> Self {
+    /// Creates the votes for a round that acquires a lock.
+    ///
+    /// The admission rules apply, because a node that has restarted may have forgotten another client's lock.
+    /// If `fenced` is set, the round may need more votes than a simple majority.
+    pub(crate) fn for_acquire(nodes: &Arc<Nodes>, fenced: bool) -> Self {
         let needed = if fenced { nodes.fence_quorum() } else { quorum(nodes.len()) };
-        Self { tally: Tally::with_quorum(nodes.len(), needed), admits: true, ..Self::new(nodes) }
+        Self { tally: Tally::with_quorum(nodes.len(), needed), checks_admission: true, ..Self::new(nodes) }
     }
 
     /// Collects replies until the round is [final](Tally::is_final), and returns whether a quorum granted it.
     ///
-    /// `patience` is called again after each reply, because an attempt can become the call's last attempt while
-    /// it waits.
+    /// `patience` is called again after each reply, because an attempt can become the call's last attempt
+    /// while it waits.
     pub(crate) async fn collect(
         &mut self,
         fan_out: &mut FanOut,
@@ -58,27 +66,27 @@ impl Votes {
     ) -> bool {
         while !self.tally.is_final(patience(), self.unresponsive()) && self.receive(fan_out, deadline).await {
         }
-        self.tally.decision() == Decision::Won
+        self.tally.decision() == Decision::Succeeded
     }
 
-    /// Waits for at least one reply, and counts the votes of all replies that have arrived. Returns `false` if no
-    /// further vote can count, because all nodes have replied or the deadline has passed.
+    /// Waits for at least one reply, and counts the votes of all replies that have arrived. Returns `false`
+    /// if no further vote can count, because all nodes have replied or the deadline has passed.
     pub(super) async fn receive(&mut self, fan_out: &mut FanOut, deadline: Option<Instant>) -> bool {
         let counted = self.replies.len();
         let expects_more = fan_out.receive(&mut self.replies).await;
-        // The clock must be read after the replies have arrived. Otherwise a pause of this process could make a
-        // late grant look timely.
-        self.read = deadline.map(|_| self.nodes.now());
-        let is_late = self.read.zip(deadline).is_some_and(|(now, deadline)| now >= deadline);
+        // The clock must be read after the replies have arrived. Otherwise a pause of this process could make
+        // a late grant look timely.
+        self.last_received = deadline.map(|_| self.nodes.now());
+        let is_late = self.last_received.zip(deadline).is_some_and(|(now, deadline)| now >= deadline);
         (counted..self.replies.len()).for_each(|reply| self.count(reply, is_late));
         expects_more && !is_late
     }
 
-    /// Counts the vote of the reply at this index. A grant does not count if it is late, or if its node may not
-    /// vote.
+    /// Counts the vote of the reply at this index. A grant does not count if it is late, or if its node may
+    /// not vote.
     fn count(&mut self, reply: usize, is_late: bool) {
         if let NodeOutcome::Granted | NodeOutcome::Refused = self.replies[reply].outcome {
-            self.last_vote = self.read;
+            self.last_vote = self.last_received;
         }
         if let NodeOutcome::Granted = self.replies[reply].outcome {
             let outcome = if is_late { NodeOutcome::Late } else { self.vote_of_a_grant(reply) };
@@ -92,10 +100,10 @@ impl Votes {
         }
     }
 
-    /// Forgets the replies, for another request of the same round.
-    pub(super) fn begin_anew(&mut self) {
+    /// Discards the replies and resets the tally, so that the round can send a second request.
+    pub(super) fn reset(&mut self) {
         self.replies.clear();
-        self.tally = self.tally.again();
+        self.tally = self.tally.cleared();
     }
 
     pub(super) fn replies(&self) -> &[NodeReply] {
@@ -106,18 +114,20 @@ impl Votes {
         &self.tally
     }
 
-    /// The clock at the decision, if there was a deadline.
-    pub(crate) fn decided(&self) -> Option<Instant> {
-        self.read
+    /// Returns when the latest replies were received, which for a finished round is when it was decided.
+    /// Returns `None` if the round has no deadline.
+    pub(crate) fn decided_at(&self) -> Option<Instant> {
+        self.last_received
     }
 
-    /// The nodes that refused.
+    /// Returns the positions of the nodes that refused the request.
     pub(crate) fn refused(&self) -> Vec<usize> {
         let refused = |reply: &&NodeReply| matches!(reply.outcome, NodeOutcome::Refused);
         self.replies.iter().filter(refused).map(|reply| reply.node).collect()
     }
 
-    /// The replies for the user, by node; nodes without a reply are pending.
+    /// Takes the replies to report to the user, sorted by node. A node that has not replied is listed as
+    /// `Pending`.
     pub(crate) fn take_replies(&mut self) -> Vec<NodeReply> {
         let mut replies = mem::take(&mut self.replies);
         for node in 0..self.nodes.len() {
@@ -129,12 +139,13 @@ impl Votes {
         replies
     }
 
-    pub(crate) fn lost(&mut self) -> LostRound {
-        LostRound {
-            reason: self.tally.loss_reason(),
+    /// Takes the replies, and builds the report of why the round failed.
+    pub(crate) fn take_failure(&mut self) -> FailedRound {
+        FailedRound {
+            reason: self.tally.failure_reason(),
             no_quorum_holds: self.tally.no_quorum_holds(),
             is_certain: self.tally.is_certain(),
-            was_left: false,
+            was_abandoned: false,
             last_vote: self.last_vote,
             attempts: 1,
             replies: self.take_replies(),
@@ -144,26 +155,31 @@ impl Votes {
     /// Returns the number of nodes that have not replied and are not expected to reply soon.
     fn unresponsive(&self) -> usize {
         let is_missing = |node: &usize| self.replies.iter().all(|reply| reply.node != *node);
-        // A new client does not know yet which nodes are silent, and first connects to all of them.
-        let most_have_replied = self.replies.len() >= quorum(self.nodes.len());
-        let may_be_silent = |node: &Node| node.is_silent() || most_have_replied && !node.has_connected();
-        let is_silent = |node: &usize| is_missing(node) && may_be_silent(self.nodes.get(*node));
-        (0..self.nodes.len()).filter(is_silent).count()
+        // A new client does not know yet which nodes are down. Once a majority has replied, it treats a node
+        // that has still not connected as unresponsive.
+        let majority_has_replied = self.replies.len() >= quorum(self.nodes.len());
+        let seems_down =
+            |node: &Node| node.is_unresponsive() || majority_has_replied && !node.has_connected();
+        let is_overdue = |node: &usize| is_missing(node) && seems_down(self.nodes.get(*node));
+        (0..self.nodes.len()).filter(is_overdue).count()
     }
 
-    /// The vote of a node that grants. Where it has none, its keys are removed as if it had.
+    /// Returns `Granted` if the grant at this index counts as a vote, or else a failure that says why not.
+    ///
+    /// The node has written the keys either way. The ledger has already recorded that, so the keys are
+    /// released as usual.
     fn vote_of_a_grant(&self, reply: usize) -> NodeOutcome {
         let node = self.nodes.get(self.replies[reply].node);
         let server = node.backend.server();
-        if self.admits {
+        if self.checks_admission {
             let admission = self.nodes.admission();
             if let Some(server) = &server {
-                self.nodes.telemetry().runs_on(node.position, || admission.risks(server));
+                self.nodes.telemetry().server_risks(node.position, || admission.risks(server));
             }
             if admission.is_needed() {
                 let admitted = admission.check(|| node.backend.uptime(), server.as_deref());
                 let failed = admitted.as_ref().err();
-                self.nodes.telemetry().admitted(&**self.nodes.runtime(), node.position, failed);
+                self.nodes.telemetry().admission_checked(&**self.nodes.runtime(), node.position, failed);
                 if let Err(error) = admitted {
                     return NodeOutcome::Failed(error);
                 }
@@ -172,8 +188,11 @@ impl Votes {
         self.one_vote_for_each_server(reply, server.as_deref().and_then(|server| server.id.as_ref()))
     }
 
-    /// Of the nodes that lead to one server, the first to grant has its vote: with two votes, a majority of
-    /// nodes could be a minority of servers.
+    /// Returns `Granted` for the grant at this index, unless another node has already voted for the server
+    /// with this `id`.
+    ///
+    /// The list of nodes may contain one server twice, under different addresses. If that server had two
+    /// votes, a majority of the nodes could be a minority of the servers.
     fn one_vote_for_each_server(&self, reply: usize, id: Option<&Arc<str>>) -> NodeOutcome {
         let Some(id) = id else { return NodeOutcome::Granted };
         let has_voted = |other: &&NodeReply| {
@@ -191,7 +210,7 @@ impl Votes {
     }
 }
 
-/// Why a node has no vote when its server has voted over another node.
+/// Returns the error for a node whose server has already voted through the node that sent `other`.
 fn same_server(other: &NodeReply) -> BackendError {
     let other = other.name.as_deref().map_or_else(|| format!("node {}", other.node), ToOwned::to_owned);
     let message = format!("the same server as {other}, which has already voted; list each server only once");

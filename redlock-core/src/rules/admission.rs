@@ -1,5 +1,7 @@
-//! Whether a node that grants has a vote: not while its server may have forgotten locks, and, on request, not
-//! on a server that endangers them.
+//! Decides whether a node's grant counts as a vote when a client acquires a lock. There are two optional
+//! conditions. The restart guard (`max_ttl`) ignores a server that started so recently that it may have
+//! forgotten locks that are still held. `safe_servers_only` ignores a server whose role or configuration can
+//! make it lose locks.
 
 use std::time::Duration;
 
@@ -8,36 +10,43 @@ use crate::backend::{
     server::{ServerInfo, ServerRisk},
 };
 
-/// The conditions for a vote in a round that acquires. An extension or a take-over needs none of them: it
-/// finds its keys on the node, so they have not been forgotten.
+/// The conditions that a server must meet before its grant of a new lock counts as a vote.
+///
+/// They do not apply when a client extends or takes over a lock. Those requests succeed only if the lock's
+/// keys are still on the server, which proves that the server has not forgotten the lock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Admission {
-    /// The longest TTL of any lock. With it, a server has to run for as long before it votes.
+    /// The longest TTL of any lock. Setting it turns on the restart guard: a server can vote only after it
+    /// has been running for this long.
     pub(crate) max_ttl: Option<Duration>,
-    /// Whether a node votes although its backend cannot tell how long its server has been running.
+    /// Whether the restart guard lets a node vote if its backend has no way to determine the server's uptime.
     pub(crate) unknown_uptime_votes: bool,
-    /// Whether a server with a risk has no vote.
+    /// Whether only servers that have a known role and no [`ServerRisk`] can vote.
     pub(crate) safe_servers_only: bool,
 }
 
 impl Admission {
-    /// Whether there are any conditions.
+    /// Returns whether any condition is turned on. If none is, every grant counts as a vote.
     pub(crate) fn is_needed(&self) -> bool {
         self.max_ttl.is_some() || self.safe_servers_only
     }
 
-    /// What of the server may cost locks of this manager.
+    /// Returns the risks through which `server` could lose this manager's locks. Losing data in a restart is
+    /// not included if the restart guard is on, because the guard protects against that loss.
     pub(crate) fn risks(&self, server: &ServerInfo) -> impl Iterator<Item = ServerRisk> {
         let is_guarded = self.max_ttl.is_some();
         server.risks().filter(move |risk| !is_guarded || *risk != ServerRisk::ForgetsAtRestart)
     }
 
-    /// Whether a node has a vote. With any condition, `uptime` is read: a backend that is asked for it keeps up
-    /// with its server.
+    /// Checks whether a node's grant counts as a vote.
+    ///
+    /// This method calls `uptime` whenever any condition is turned on, even if it does not need the result.
+    /// That call tells the backend to keep its information about the server up to date.
     ///
     /// # Errors
     ///
-    /// Why it has none: transient if time helps, else rejected.
+    /// Returns the reason why the node cannot vote. The error is `Transient` if waiting can fix the problem,
+    /// and `Rejected` otherwise.
     pub(crate) fn check(
         &self,
         uptime: impl FnOnce() -> Result<Duration, BackendError>,
@@ -56,7 +65,8 @@ impl Admission {
         Ok(())
     }
 
-    /// Every lock that a server forgot when it restarted began before, and lives for `max_ttl` at most.
+    /// Applies the restart guard. Any lock that the server forgot was granted before the server started, and
+    /// lasts for at most `max_ttl`. All such locks have therefore expired once the uptime reaches `max_ttl`.
     fn check_uptime(
         &self,
         uptime: Result<Duration, BackendError>,
@@ -68,8 +78,8 @@ impl Admission {
                 let message = format!(
                     "the server started only {} ago and may have lost earlier locks; it can vote once it has \
                      been running for {}",
-                    readable(uptime),
-                    readable(max_ttl)
+                    format_duration(uptime),
+                    format_duration(max_ttl)
                 );
                 Err(BackendError::new(BackendErrorKind::Transient, message))
             }
@@ -87,6 +97,7 @@ impl Admission {
         }
     }
 
+    /// Applies `safe_servers_only`, which rejects a server that has a risk or whose role is unknown.
     fn check_server(&self, server: Option<&ServerInfo>) -> Result<(), BackendError> {
         let rejected = |message| Err(BackendError::new(BackendErrorKind::Rejected, message));
         let Some(server) = server.filter(|server| server.role.is_some()) else {
@@ -102,12 +113,17 @@ impl Admission {
     }
 }
 
-/// In whole seconds, or ms if it is short.
-fn readable(time: Duration) -> String {
-    if time < SHORT { format!("{} ms", time.as_millis()) } else { format!("{} s", time.as_secs()) }
+/// Formats a duration for an error message, in milliseconds if it is short and in whole seconds otherwise.
+fn format_duration(time: Duration) -> String {
+    if time < SHOW_MILLIS_BELOW {
+        format!("{} ms", time.as_millis())
+    } else {
+        format!("{} s", time.as_secs())
+    }
 }
 
-const SHORT: Duration = Duration::from_secs(10);
+/// The duration below which error messages use milliseconds instead of seconds.
+const SHOW_MILLIS_BELOW: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
@@ -116,11 +132,11 @@ mod tests {
 
     const MAX_TTL: Duration = Duration::from_secs(30);
 
-    fn guarded() -> Admission {
+    fn with_restart_guard() -> Admission {
         Admission { max_ttl: Some(MAX_TTL), ..Admission::default() }
     }
 
-    fn strict() -> Admission {
+    fn with_safe_servers_only() -> Admission {
         Admission { safe_servers_only: true, ..Admission::default() }
     }
 
@@ -139,54 +155,56 @@ mod tests {
     }
 
     #[test]
-    fn without_conditions_nothing_is_asked_and_every_node_votes() {
-        let never = || -> Result<Duration, BackendError> { unreachable!("it does not matter") };
+    fn every_node_votes_by_default_without_an_uptime_check() {
+        let never = || -> Result<Duration, BackendError> { unreachable!("the uptime must not be read") };
         let all = Admission { unknown_uptime_votes: true, ..Admission::default() };
         for admission in [Admission::default(), all] {
             assert!(!admission.is_needed());
             assert!(admission.check(never, None).is_ok());
         }
-        assert!(guarded().is_needed() && strict().is_needed());
+        assert!(with_restart_guard().is_needed() && with_safe_servers_only().is_needed());
     }
 
     #[test]
-    fn a_server_votes_once_it_has_run_for_as_long_as_the_longest_lock_lives() {
-        let check = |uptime| guarded().check(|| Ok(uptime), None).map_err(|error| error.to_string());
-        let says = |ran: &str| {
+    fn server_votes_once_its_uptime_reaches_max_ttl() {
+        let check =
+            |uptime| with_restart_guard().check(|| Ok(uptime), None).map_err(|error| error.to_string());
+        let too_recent = |ran: &str| {
             Err(format!(
                 "transient: the server started only {ran} ago and may have lost earlier locks; it can vote \
                  once it has been running for 30 s"
             ))
         };
-        assert_eq!(check(Duration::ZERO), says("0 ms"));
-        assert_eq!(check(Duration::from_millis(9_999)), says("9999 ms"));
-        assert_eq!(check(Duration::from_secs(12)), says("12 s"));
-        assert_eq!(check(MAX_TTL - Duration::from_nanos(1)), says("29 s"));
+        assert_eq!(check(Duration::ZERO), too_recent("0 ms"));
+        assert_eq!(check(Duration::from_millis(9_999)), too_recent("9999 ms"));
+        assert_eq!(check(Duration::from_secs(12)), too_recent("12 s"));
+        assert_eq!(check(MAX_TTL - Duration::from_nanos(1)), too_recent("29 s"));
         assert_eq!(check(MAX_TTL), Ok(()));
         assert_eq!(check(Duration::MAX), Ok(()));
     }
 
     #[test]
-    fn an_unknown_uptime_is_rejected_unless_it_was_chosen_to_vote() {
+    fn server_with_unknown_uptime_votes_only_if_explicitly_allowed() {
         use BackendErrorKind::{Rejected, Transient};
 
-        let error = guarded().check(|| failed(Rejected), None).unwrap_err();
+        let error = with_restart_guard().check(|| failed(Rejected), None).unwrap_err();
         assert_eq!(
             error.to_string(),
             "rejected: ask for it; to let the server vote anyway, build the manager with \
              `unknown_uptime_votes()`"
         );
-        let chosen = Admission { unknown_uptime_votes: true, ..guarded() };
-        assert!(chosen.check(|| failed(Rejected), None).is_ok());
-        // What will be known soon is waited for, and what is known counts.
-        assert!(chosen.check(|| failed(Transient), None).is_err());
-        assert!(chosen.check(|| Ok(Duration::ZERO), None).is_err());
+        let opted_in = Admission { unknown_uptime_votes: true, ..with_restart_guard() };
+        assert!(opted_in.check(|| failed(Rejected), None).is_ok());
+        // The option covers only an uptime that can never be known. A node still cannot vote if its uptime is
+        // temporarily unknown, or is known to be too short.
+        assert!(opted_in.check(|| failed(Transient), None).is_err());
+        assert!(opted_in.check(|| Ok(Duration::ZERO), None).is_err());
     }
 
     #[test]
-    fn a_server_with_a_risk_or_without_a_role_is_rejected_on_request() {
+    fn safe_servers_only_rejects_replicas_and_unknown_roles() {
         let check = |server| {
-            let checked = strict().check(|| failed(BackendErrorKind::Rejected), server);
+            let checked = with_safe_servers_only().check(|| failed(BackendErrorKind::Rejected), server);
             checked.map_err(|error| (error.kind(), error.message().to_owned()))
         };
         let safe = safe();
@@ -200,10 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn with_the_guard_a_server_may_forget() {
+    fn restart_guard_makes_a_server_without_persistence_count_as_safe() {
         let forgets = ServerInfo { is_persistent: Some(false), ..safe() };
-        assert!(strict().check(|| Ok(MAX_TTL), Some(&forgets)).is_err());
-        let both = Admission { safe_servers_only: true, ..guarded() };
+        assert!(with_safe_servers_only().check(|| Ok(MAX_TTL), Some(&forgets)).is_err());
+        let both = Admission { safe_servers_only: true, ..with_restart_guard() };
         assert!(both.check(|| Ok(MAX_TTL), Some(&forgets)).is_ok());
         assert!(both.check(|| Ok(Duration::ZERO), Some(&forgets)).is_err());
     }

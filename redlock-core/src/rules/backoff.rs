@@ -1,180 +1,342 @@
-//! When to ask for a lock that other clients may want. There is no clock and no async.
+//! The backoff policy, which decides how long a client holds back so that other clients get their turn.
 //!
-//! * Who is told of a release asks at once, unless its waits have shown that others come first. Those it also
-//!   lets go first when it comes back from its own lock.
-//! * Who has lost a race asks at a random moment the next time.
-//! * Who has had a lock for half a second, and for 200 trips, pauses once, and remembers nothing of it.
+//! The servers keep no wait queue, so a released lock goes to whichever request arrives first. Without
+//! backoff, a client that locks in a loop would starve the others, because it knows of its own release one
+//! round trip before they are notified. Many waiters that all retried at the same notification would split
+//! the vote. The policy therefore adds a delay in three situations:
+//!
+//! 1. **Taking turns.** A client counts the releases that it sees while it waits, and so estimates how many
+//!    other clients are waiting. Its next call lets about half that many go first, by waiting three round
+//!    trips for each. The delay applies both after the client's own release and after each release
+//!    notification, and it shrinks with each release that the call sees. The client that has waited longest
+//!    thus tends to retry first. A client that has seen no contention retries at once.
+//! 2. **Jitter.** If a client retries after a notification and is refused anyway, it adds a random delay
+//!    after the next notification. Each split vote more than doubles the range of that delay.
+//! 3. **Ending a streak.** If a client has held the lock again and again for at least 500 ms and 200 round
+//!    trips, it pauses once for five round trips. This gives a chance to a waiter that it has not noticed.
+//!
+//! All delays are multiples of the measured round-trip time (RTT), so the policy needs no configuration. This
+//! module only computes the delays, and `waiting.rs` sleeps for them. Mutual exclusion does not depend on it.
+//!
+//! # Why the policy remembers earlier waits
+//!
+//! Plain exponential backoff would be simpler, but it is unfair, because the client that has waited longest
+//! retries least often. In the simulation, with three and four processes that lock in a loop, the slowest
+//! process gets 0.89 and 0.60 times as many turns as the fastest. With plain exponential backoff, it got at
+//! most 0.33 in each of 15 settings. The policy is considered finished, so do not tune its constants.
 
 use std::time::{Duration, Instant};
 
-/// What a client has noticed of others that want the same names.
+/// What a lock manager has learned about other clients that compete for the same resources.
+///
+/// The state outlives a call. It is stored in the resources' wait queue, where the next call finds it.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Rivals {
-    /// For how many more locks it expects others. Only a refusal shows them for certain.
-    expected: u8,
-    /// For how many releases a call waits.
-    ahead: u8,
-    /// How many the present call has seen.
-    seen: u8,
-    /// How many of them are taken for a crowd: all after a tie, else twice as many as the last call has seen.
-    credible: u8,
-    /// Whether a node has refused the last lock.
+pub(crate) struct Contention {
+    /// How strongly the client believes that it has competitors. A refusal sets this to its maximum, and each
+    /// acquired lock lowers it. At zero, a new call no longer lets other clients go first.
+    confidence: u8,
+    /// The number of other waiters that a call lets go first.
+    waiters_ahead: u8,
+    /// The number of release notifications that the current call has received.
+    releases_seen: u8,
+    /// The most releases that count as separate waiters. Many releases may come from a single client in a loop,
+    /// so the limit is twice the number that the previous call saw. A split vote lifts the limit.
+    max_counted_releases: u8,
+    /// Whether a minority of the nodes refused the previous lock when it was acquired.
     was_disputed: bool,
-    /// Within which time the present call draws its moment.
-    spread: Duration,
-    /// How long the last round took.
-    trip: Duration,
-    /// From when to when the client has had the lock again and again.
+    /// The longest random delay that the current call adds after a notification.
+    max_jitter: Duration,
+    /// How long the last attempt took.
+    measured_rtt: Duration,
+    /// When the current streak of back-to-back locks began, and when its last lock was released.
     streak: Option<(Instant, Instant)>,
 }
 
-/// Who has the lock, by the replies to a round.
+/// What the refusals of a failed attempt show about the lock's holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Holder {
-    /// Several calls have kept each other from a majority.
+    /// The vote was split: competing attempts kept each other from a majority, so no client holds the lock.
     Nobody,
-    /// The one that had it at the round before, and that is no reader.
+    /// The exclusive lock that refused the previous attempt is still there.
     Same,
+    /// A new holder or a reader has the lock, or the replies do not identify the holder.
     Somebody,
 }
 
-impl Rivals {
-    /// For how long a call leaves the lock to others before its first attempt. One that makes a `single`
-    /// attempt only keeps the pause after a streak, without which a loop of them could keep others out for
-    /// ever.
-    pub(crate) fn comes_back(&mut self, now: Instant, single: bool) -> Duration {
-        let Some((since, released)) = self.streak else { return Duration::ZERO };
-        let mut away =
-            if self.expected == 0 || single { Duration::ZERO } else { self.behind(self.ahead.max(1)) };
-        if released - since >= STREAK.max(200 * self.trip()) {
-            (away, self.streak) = (away.max(self.pause()), Some((released, released)));
+impl Contention {
+    /// Returns how long a new call should wait before its first attempt, after this client's own release.
+    ///
+    /// A call that makes a single attempt does not let other waiters go first, because it has no retry with which
+    /// to get its own turn. It still pauses at the end of a streak, so that a loop of `try_lock` calls cannot
+    /// starve other clients.
+    pub(crate) fn backoff_before_first_attempt(&mut self, now: Instant, is_single_attempt: bool) -> Duration {
+        let Some((streak_start, released)) = self.streak else { return Duration::ZERO };
+        let mut delay = Duration::ZERO;
+        if self.confidence > 0 && !is_single_attempt {
+            delay = self.delay_behind(self.waiters_ahead.max(1));
         }
-        (released + away).saturating_duration_since(now)
-    }
-
-    /// Whether others are so likely that the call watches the names then, and saves an attempt.
-    pub(crate) fn are_likely(&self) -> bool {
-        self.expected > EXPECTED / 2
-    }
-
-    /// How long after the report of a release the call asks. `draw` returns a random time up to its argument.
-    pub(crate) fn told(&mut self, draw: impl FnOnce(Duration) -> Duration) -> Duration {
-        self.seen = self.seen.saturating_add(1);
-        let drawn = if self.spread.is_zero() { Duration::ZERO } else { draw(self.spread) };
-        // It is a trip earlier than a client that comes back, and lets as many go first.
-        self.behind(self.ahead.saturating_sub(self.seen)).saturating_sub(self.trip()) + drawn
-    }
-
-    /// Another client was faster, and the call has not asked. With the same spread, it would stay late.
-    pub(crate) fn overtaken(&mut self) {
-        self.spread = if self.spread < self.pause() { Duration::ZERO } else { self.spread / 2 };
-    }
-
-    /// A round that took so long was refused. If a report had led to it, it has lost a race to the `winner`.
-    pub(crate) fn refused(&mut self, took: Duration, winner: Option<Holder>) {
-        (self.trip, self.expected) = (took, EXPECTED + 1);
-        self.seen = self.seen.saturating_sub(u8::from(winner == Some(Holder::Same)));
-        self.spread = (64 * self.trip()).min(match winner {
-            None => self.spread,
-            // It may be a loop, so the moment has to be within the pause of that.
-            Some(Holder::Somebody) => self.spread.max(self.pause() / 2),
-            // A tie shows a crowd.
-            Some(Holder::Nobody) => 2 * (self.spread + self.pause()),
-            // The report was wrong, and more of them may be.
-            Some(Holder::Same) => 2 * (self.spread + self.trip()),
-        });
-        if winner == Some(Holder::Nobody) {
-            self.credible = u8::MAX;
+        if released - streak_start >= MIN_STREAK.max(MIN_STREAK_RTTS * self.rtt()) {
+            delay = delay.max(self.handoff_time());
+            self.streak = Some((released, released));
         }
+        // The delay counts from the release, so a call that comes much later does not wait at all.
+        (released + delay).saturating_duration_since(now)
     }
 
-    /// The call has won, in a round that took so long. The next one waits for half of the releases that this
-    /// one has seen: with all of them, a client that was unlucky once would stay behind for ever. So would one
-    /// that takes a single long wait for a crowd, where one client has had the lock again and again.
-    pub(crate) fn won(&mut self, took: Duration) {
-        (self.ahead, self.expected) = match self.seen.min(self.credible.clamp(2, 64)) {
-            0 => (0, self.expected / 2),
-            seen => ((seen / 2 + 1).max(self.ahead.saturating_sub(1)), self.expected.saturating_sub(1)),
+    /// Returns whether another client has probably taken the lock by the end of the backoff. The call should then
+    /// watch the keys first, instead of making an attempt that would be refused.
+    pub(crate) fn is_likely(&self) -> bool {
+        self.confidence > CONFIDENCE_AFTER_REFUSAL / 2
+    }
+
+    /// Records a release notification, and returns how long the call should wait before its next attempt.
+    ///
+    /// `random_delay` returns a random duration between zero and its argument.
+    pub(crate) fn backoff_after_release(
+        &mut self,
+        random_delay: impl FnOnce(Duration) -> Duration,
+    ) -> Duration {
+        self.releases_seen = self.releases_seen.saturating_add(1);
+        let jitter = if self.max_jitter.is_zero() { Duration::ZERO } else { random_delay(self.max_jitter) };
+        let still_ahead = self.waiters_ahead.saturating_sub(self.releases_seen);
+        // A waiter gets a head start of one round trip over a previous holder that lets as many clients go first.
+        self.delay_behind(still_ahead).saturating_sub(self.rtt()) + jitter
+    }
+
+    /// Records that another client acquired the lock while this call was backing off. The jitter is halved,
+    /// because a call with a large jitter would otherwise keep arriving too late.
+    pub(crate) fn record_overtaken(&mut self) {
+        self.max_jitter =
+            if self.max_jitter < self.handoff_time() { Duration::ZERO } else { self.max_jitter / 2 };
+    }
+
+    /// Records that an attempt was refused after `rtt`.
+    ///
+    /// If a release notification triggered the attempt, the call has lost a race, and `winner` describes who has
+    /// the lock now. Otherwise `winner` is `None`.
+    pub(crate) fn record_refusal(&mut self, rtt: Duration, winner: Option<Holder>) {
+        self.measured_rtt = rtt;
+        // The extra point is used up when this call acquires the lock.
+        self.confidence = CONFIDENCE_AFTER_REFUSAL + 1;
+        let max_jitter = match winner {
+            None => self.max_jitter,
+            // The winner may be locking in a loop. Keep the jitter small enough to retry during its pause.
+            Some(Holder::Somebody) => self.max_jitter.max(self.handoff_time() / 2),
+            // A split vote proves that several clients are waiting, so spread their attempts further apart.
+            Some(Holder::Nobody) => {
+                self.max_counted_releases = u8::MAX;
+                2 * (self.max_jitter + self.handoff_time())
+            }
+            // The notification came from an extension, not from a release. Later notifications may be false too.
+            Some(Holder::Same) => {
+                self.releases_seen = self.releases_seen.saturating_sub(1);
+                2 * (self.max_jitter + self.rtt())
+            }
         };
-        self.credible = self.seen.saturating_mul(2);
-        (self.trip, self.seen, self.spread) = (took, 0, Duration::ZERO);
+        self.max_jitter = max_jitter.min(MAX_JITTER_RTTS * self.rtt());
     }
 
-    /// The lock has ended that the client has had since `since`. If it was `disputed`, a node has refused it
-    /// for a client that may still wait. A node that refuses each time has a key that was left behind.
-    pub(crate) fn released(&mut self, disputed: bool, since: Instant, now: Instant) {
-        let streak = self.streak.filter(|(_, released)| since <= *released + MAX_TRIP + self.trip());
-        self.streak = Some((streak.map_or(since, |(first, _)| first), now));
-        if disputed && !self.was_disputed {
-            self.expected = self.expected.max(EXPECTED / 2);
+    /// Records that the call acquired the lock in an attempt that took `rtt`, and updates the estimate of how
+    /// many waiters the next call should let go first.
+    ///
+    /// The estimate is only about half of the releases that this call saw. If it were all of them, a client that
+    /// had one unlucky wait would wait equally long ever after.
+    pub(crate) fn record_acquired(&mut self, rtt: Duration) {
+        let limit = self.max_counted_releases.clamp(MIN_COUNTED_RELEASES, MAX_COUNTED_RELEASES);
+        let releases = self.releases_seen.min(limit);
+        if releases == 0 {
+            self.waiters_ahead = 0;
+            self.confidence /= 2;
+        } else {
+            self.waiters_ahead = (releases / 2 + 1).max(self.waiters_ahead.saturating_sub(1));
+            self.confidence = self.confidence.saturating_sub(1);
         }
-        self.was_disputed = disputed;
+        self.max_counted_releases = self.releases_seen.saturating_mul(2);
+        self.measured_rtt = rtt;
+        self.releases_seen = 0;
+        self.max_jitter = Duration::ZERO;
     }
 
-    pub(crate) fn trip(&self) -> Duration {
-        self.trip.clamp(Duration::from_micros(200), MAX_TRIP)
+    /// Records that the client has released a lock that it acquired at `since`.
+    ///
+    /// `is_disputed` means that a minority of the nodes refused the lock, which suggests that a competitor was
+    /// trying at the same time and may still be waiting. Repeated disputes count only once, because a node that
+    /// refuses every time probably has a leftover key.
+    pub(crate) fn record_released(&mut self, is_disputed: bool, since: Instant, now: Instant) {
+        // The streak continues if this lock was acquired right after the previous one was released.
+        let streak = self.streak.filter(|(_, released)| since <= *released + MAX_RTT + self.rtt());
+        self.streak = Some((streak.map_or(since, |(start, _)| start), now));
+        if is_disputed && !self.was_disputed {
+            self.confidence = self.confidence.max(CONFIDENCE_AFTER_REFUSAL / 2);
+        }
+        self.was_disputed = is_disputed;
     }
 
-    /// Three trips for each one that comes first, but few in all, as they may have gone.
-    fn behind(&self, others: u8) -> Duration {
-        (3 * u32::from(others) * self.trip()).min(3 * self.pause())
+    /// Returns the round-trip time on which all delays are based.
+    pub(crate) fn rtt(&self) -> Duration {
+        self.measured_rtt.clamp(MIN_RTT, MAX_RTT)
     }
 
-    /// The trip of the release, and four for a client that is told of it. Timers count in milliseconds.
-    fn pause(&self) -> Duration {
-        5 * self.trip().max(Duration::from_millis(1))
+    /// Returns the delay that lets this many waiters go first. It is capped, because the waiters may have left,
+    /// and the lock would then stay unused for the whole delay.
+    fn delay_behind(&self, waiters: u8) -> Duration {
+        (RTTS_PER_WAITER * u32::from(waiters) * self.rtt()).min(MAX_DELAY_HANDOFFS * self.handoff_time())
+    }
+
+    /// Returns how long another client needs to learn of a release and to acquire the lock.
+    fn handoff_time(&self) -> Duration {
+        HANDOFF_RTTS * self.rtt().max(TIMER_RESOLUTION)
     }
 }
 
-const EXPECTED: u8 = 8;
-const STREAK: Duration = Duration::from_millis(500);
-const MAX_TRIP: Duration = Duration::from_millis(50);
+/// The confidence after a refusal. Each acquired lock lowers the confidence by at least one, so a client
+/// stops letting others go first after at most this many locks without a refusal.
+const CONFIDENCE_AFTER_REFUSAL: u8 = 8;
+/// The gap between two waiters' attempts. It must exceed one round trip, so that the first waiter holds the
+/// lock before the second one looks.
+const RTTS_PER_WAITER: u32 = 3;
+/// The length of a handoff: one round trip for the release, and four for a waiter to be notified and to
+/// acquire.
+const HANDOFF_RTTS: u32 = 5;
+/// The longest delay for other waiters, in handoffs. It limits how long a free lock can stay unused.
+const MAX_DELAY_HANDOFFS: u32 = 3;
+/// The upper limit of the jitter, which would otherwise keep doubling with every split vote.
+const MAX_JITTER_RTTS: u32 = 64;
+/// This many releases always count as waiters, so that the estimate can grow from zero.
+const MIN_COUNTED_RELEASES: u8 = 2;
+/// No more releases than this count as waiters, so that the estimate recovers after a very long wait.
+const MAX_COUNTED_RELEASES: u8 = 64;
+/// The shortest streak that ends with a pause. It bounds how long an unnoticed waiter can be starved.
+const MIN_STREAK: Duration = Duration::from_millis(500);
+/// The shortest streak in round trips, so that on a slow network the pause still costs only a few percent.
+const MIN_STREAK_RTTS: u32 = 200;
+/// In-process nodes reply instantly, and delays of zero would not separate any clients.
+const MIN_RTT: Duration = Duration::from_micros(200);
+/// An attempt that took longer than this probably waited for a timeout, which must not inflate the delays.
+const MAX_RTT: Duration = Duration::from_millis(50);
+/// Async runtimes round sleeps to whole milliseconds, so a waiter may be late by this much at each step.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{Contention, Duration, Holder, Instant};
+    use Event::*;
 
-    /// With trips of 2 ms, and the latest of all draws. A report (`t`), a call (`c`) and a single attempt
-    /// (`s`) have a wait, in ms. `W` is a lock of 300 ms, and `-` a break as long.
+    /// Something that happens to a client. A number is the expected delay in milliseconds, if the round-trip time
+    /// is 2 ms and the jitter is as large as possible.
+    #[derive(Clone, Copy, Debug)]
+    enum Event {
+        /// A call with retries begins.
+        NewCall(u64),
+        /// A call with a single attempt begins.
+        NewTryLock(u64),
+        /// A release notification arrives.
+        Notified(u64),
+        /// An attempt that no notification triggered is refused.
+        Refused,
+        /// An attempt after a notification is refused by a new holder.
+        LostRace,
+        /// An attempt after a notification ends in a split vote.
+        SplitVote,
+        /// An attempt after a notification is refused by the previous holder.
+        FalseNotification,
+        /// Another client acquires the lock during the backoff.
+        Overtaken,
+        /// The client acquires the lock and releases it at once.
+        ShortHold,
+        /// The client acquires the lock although one node refuses, and releases it at once.
+        DisputedHold,
+        /// The client holds the lock for 300 ms.
+        LongHold,
+        /// The client does nothing for 300 ms.
+        Idle,
+    }
+
+    #[rustfmt::skip]
+    const SCENARIOS: &[(&str, &[Event])] = &[
+        ("a client without competitors never backs off", &[
+            NewCall(0), ShortHold, NewCall(0), ShortHold, NewCall(0),
+        ]),
+        ("a streak ends with one pause", &[
+            LongHold, NewCall(0), LongHold, NewCall(10), NewCall(0), LongHold, NewTryLock(0), LongHold,
+            NewTryLock(10),
+        ]),
+        ("a break between holds ends the streak", &[
+            LongHold, Idle, LongHold, NewCall(0), LongHold, Idle, NewCall(0),
+        ]),
+        ("two clients take turns", &[
+            Refused, Notified(0), ShortHold, NewCall(6), Notified(0), ShortHold, NewTryLock(0),
+        ]),
+        ("a call lets about half of the observed waiters go first", &[
+            Refused, Notified(0), Notified(0), ShortHold, Notified(4), Notified(0), Notified(0),
+            Notified(0), ShortHold, NewCall(18), Notified(10), Notified(4), Notified(0),
+        ]),
+        ("one long wait is not enough evidence of many waiters", &[
+            Refused, Notified(0), Notified(0), Notified(0), Notified(0), Notified(0), Notified(0),
+            ShortHold, NewCall(12),
+        ]),
+        ("a long wait after a split vote is evidence of many waiters", &[
+            SplitVote, Overtaken, Overtaken, Overtaken, Notified(0), Notified(0), Notified(0),
+            Notified(0), Notified(0), Notified(0), ShortHold, NewCall(24),
+        ]),
+        ("the backoff fades once the competitors have gone", &[
+            Refused, Notified(0), Notified(0), ShortHold, NewCall(12), ShortHold, NewCall(6),
+            ShortHold, NewCall(6), ShortHold, NewCall(6), ShortHold, NewCall(0),
+        ]),
+        ("notifications without a refusal do not keep the backoff alive", &[
+            Refused, Notified(0), ShortHold, Notified(0), ShortHold, Notified(0), ShortHold,
+            Notified(0), ShortHold, Notified(0), ShortHold, Notified(0), ShortHold, Notified(0),
+            ShortHold, Notified(0), ShortHold, NewCall(6), Notified(0), ShortHold, NewCall(0),
+        ]),
+        ("a leftover key on one node causes backoff only for a while", &[
+            DisputedHold, NewCall(6), DisputedHold, NewCall(6), DisputedHold, NewCall(6), DisputedHold,
+            NewCall(0),
+        ]),
+        ("a race against one client adds a little jitter", &[
+            LostRace, Notified(5), LostRace, Notified(5), Overtaken, Notified(0),
+        ]),
+        ("split votes grow the jitter, and being overtaken shrinks it", &[
+            SplitVote, Notified(20), SplitVote, Notified(60), SplitVote, Notified(128), Overtaken,
+            Notified(64), Overtaken, Notified(32), Overtaken, Notified(16), Overtaken, Notified(8),
+            Overtaken, Notified(0),
+        ]),
+        ("extensions are not counted as releases", &[
+            Refused, Notified(0), FalseNotification, Notified(4), FalseNotification, Notified(12),
+            ShortHold, NewCall(6),
+        ]),
+    ];
+
     #[test]
     #[allow(clippy::disallowed_methods)]
-    fn when_to_ask() {
-        for (events, waits, why) in [
-            ("c w c w c", &[0, 0, 0][..], "alone"),
-            ("W c W c c W s W s", &[0, 10, 0, 0, 10], "a streak ends with one pause"),
-            ("W - W c W - c", &[0, 0], "others have had time"),
-            ("r t w c t w s", &[0, 6, 0, 0], "two take turns"),
-            ("r tt w tttt w c ttt", &[0, 0, 4, 0, 0, 0, 18, 10, 4, 0], "half as many come first"),
-            ("r tttttt w c", &[0, 0, 0, 0, 0, 0, 12], "one long wait may be for a loop"),
-            ("x ooo tttttt w c", &[0, 0, 0, 0, 0, 0, 24], "but not after a tie"),
-            ("r tt w c w c w c w c w c", &[0, 0, 12, 6, 6, 6, 0], "they have gone"),
-            ("r tw tw tw tw tw tw tw tw c tw c", &[0, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0], "reports prove nothing"),
-            ("d c d c d c d c", &[6, 6, 6, 0], "a key that was left behind"),
-            ("l t l t ot", &[5, 5, 0], "a race against one"),
-            ("x t x t x t ot ot ot ot ot", &[20, 60, 128, 64, 32, 16, 8, 0], "a race in a crowd"),
-            ("r t e t e t w c", &[0, 4, 12, 6], "extensions are no rivals"),
-        ] {
-            let (mut rivals, mut now, mut all) = (Rivals::default(), Instant::now(), Vec::new());
-            let ms = Duration::from_millis;
-            for event in events.chars() {
+    fn backoff_delay_follows_the_observed_contention() {
+        let (ms, rtt) = (Duration::from_millis, Duration::from_millis(2));
+        for (scenario, events) in SCENARIOS {
+            let (mut contention, mut now) = (Contention::default(), Instant::now());
+            for (step, event) in events.iter().enumerate() {
                 let since = now;
-                now += ms(if "W-".contains(event) { 300 } else { 0 });
-                match event {
-                    'r' => rivals.refused(ms(2), None),
-                    'l' => rivals.refused(ms(2), Some(Holder::Somebody)),
-                    'x' => rivals.refused(ms(2), Some(Holder::Nobody)),
-                    'e' => rivals.refused(ms(2), Some(Holder::Same)),
-                    'o' => rivals.overtaken(),
-                    'w' | 'd' | 'W' => {
-                        rivals.won(ms(2));
-                        rivals.released(event == 'd', since, now);
+                if matches!(event, LongHold | Idle) {
+                    now += ms(300);
+                }
+                let check =
+                    |delay: Duration, expected| assert_eq!(delay, ms(expected), "{scenario}, step {step}");
+                match *event {
+                    NewCall(expected) => check(contention.backoff_before_first_attempt(now, false), expected),
+                    NewTryLock(expected) => {
+                        check(contention.backoff_before_first_attempt(now, true), expected)
                     }
-                    't' => all.push(rivals.told(|most| most).as_millis()),
-                    'c' | 's' => all.push(rivals.comes_back(now, event == 's').as_millis()),
-                    _ => {}
+                    Notified(expected) => check(contention.backoff_after_release(|max| max), expected),
+                    Refused => contention.record_refusal(rtt, None),
+                    LostRace => contention.record_refusal(rtt, Some(Holder::Somebody)),
+                    SplitVote => contention.record_refusal(rtt, Some(Holder::Nobody)),
+                    FalseNotification => contention.record_refusal(rtt, Some(Holder::Same)),
+                    Overtaken => contention.record_overtaken(),
+                    ShortHold | DisputedHold | LongHold => {
+                        contention.record_acquired(rtt);
+                        contention.record_released(matches!(event, DisputedHold), since, now);
+                    }
+                    Idle => {}
                 }
             }
-            assert_eq!(all, waits, "{why}");
         }
     }
 }

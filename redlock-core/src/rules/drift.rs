@@ -1,4 +1,7 @@
-//! How long a lock is valid: the TTL, the clock drift, and the difference.
+//! Computes how long a client can rely on a lock with a given TTL. A server's clock may run faster than the
+//! client's clock, in which case the lock's key expires earlier than the client expects. The client therefore
+//! subtracts a drift allowance from the TTL, and treats only the rest as the lock's validity. All rounding
+//! shortens the validity, which is the safe direction.
 
 use std::time::Duration;
 
@@ -10,26 +13,28 @@ use crate::validation_error::{ConfigError, InvalidRequest};
 /// set a lower limit, use [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl).
 pub const MAX_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// A TTL as nodes count it: whole milliseconds, at most [`MAX_TTL`].
+/// A validated TTL. It is a whole number of milliseconds, because the nodes expire keys in that unit, and the
+/// TTL of a lock never exceeds [`MAX_TTL`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ttl {
     millis: u64,
 }
 
 impl Ttl {
-    /// More than any lock may have.
+    /// A value above every valid TTL, for callers that must pass an upper limit but do not want one.
     pub(crate) const UNBOUNDED: Self = Self { millis: u64::MAX };
 
-    /// Rounds down to whole milliseconds: a node must not keep the key for less than the client counts on.
+    /// Rounds `ttl` down to whole milliseconds, so that the client never counts on a longer TTL than it sends
+    /// to the nodes. Fails if `ttl` exceeds [`MAX_TTL`], or if the drift allowance would leave no validity.
     pub(crate) fn new(ttl: Duration, drift: Drift) -> Result<Self, InvalidRequest> {
         if ttl > MAX_TTL {
             return Err(InvalidRequest::TtlTooLong { ttl, max: MAX_TTL });
         }
-        let whole = Self::from_millis(ttl.as_millis());
-        if drift.validity(whole).is_zero() {
-            return Err(InvalidRequest::TtlTooShort { ttl, drift: drift.of(whole) });
+        let rounded = Self::from_millis(ttl.as_millis());
+        if drift.validity(rounded).is_zero() {
+            return Err(InvalidRequest::TtlTooShort { ttl, drift: drift.allowance(rounded) });
         }
-        Ok(whole)
+        Ok(rounded)
     }
 
     pub(crate) fn get(self) -> Duration {
@@ -41,10 +46,11 @@ impl Ttl {
     }
 }
 
-/// The share of a TTL that is reserved because clocks run at different speeds.
+/// The fraction of each TTL that the client does not rely on, because clocks run at slightly different rates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Drift {
-    /// The factor in parts per billion, rounded up, so that the arithmetic is exact.
+    /// The drift factor in parts per billion, rounded up. An integer avoids floating-point rounding errors in
+    /// later calculations.
     billionths: u64,
 }
 
@@ -58,30 +64,34 @@ impl Drift {
         Ok(Self { billionths: (factor * 1e9).ceil() as u64 })
     }
 
-    /// `ttl x factor + 2 ms`, rounded up. The 2 ms are for the nodes' expiry, which counts whole
-    /// milliseconds.
-    pub(crate) fn of(self, ttl: Ttl) -> Duration {
-        // Each second drifts by `billionths` nanoseconds. What is left of the TTL is rounded up.
+    /// Returns the drift allowance for `ttl`, which is `ttl * factor + EXPIRY_PRECISION`, rounded up.
+    pub(crate) fn allowance(self, ttl: Ttl) -> Duration {
+        // Each whole second of the TTL adds exactly `billionths` nanoseconds to the allowance. Only the
+        // allowance for the remaining milliseconds needs rounding.
         let (seconds, millis) = (ttl.millis / 1_000, ttl.millis % 1_000);
         let rest = (millis * self.billionths).div_ceil(1_000);
         Duration::from_nanos(seconds.saturating_mul(self.billionths).saturating_add(rest)) + EXPIRY_PRECISION
     }
 
-    /// The shortest TTL of which drift leaves `validity`, but `longest` at most.
+    /// Returns the TTL to request so that a lock is valid for at least `validity` after the drift allowance
+    /// is subtracted. The result is capped at `longest`, even if the lock is then valid for less time.
     pub(crate) fn ttl_for(self, validity: Duration, longest: Ttl) -> Ttl {
-        let kept = u128::from(1_000_000_000_u64.saturating_sub(self.billionths));
-        // One nanosecond more, for the rounding of the drift.
-        let parts = (validity + EXPIRY_PRECISION).as_nanos().saturating_add(1).saturating_mul(1_000_000_000);
-        let millis = parts.checked_div(kept).unwrap_or(u128::MAX) / 1_000_000 + 1;
+        let valid_billionths = u128::from(1_000_000_000_u64.saturating_sub(self.billionths));
+        // Add one nanosecond, because `allowance` may round up by that much.
+        let scaled_nanos =
+            (validity + EXPIRY_PRECISION).as_nanos().saturating_add(1).saturating_mul(1_000_000_000);
+        let millis = scaled_nanos.checked_div(valid_billionths).unwrap_or(u128::MAX) / 1_000_000 + 1;
         Ttl::from_millis(millis).min(longest)
     }
 
-    /// The rest of a TTL after the drift; zero when the drift takes all of it.
+    /// Returns `ttl` minus its drift allowance, or zero if the allowance is longer than `ttl`.
     pub(crate) fn validity(self, ttl: Ttl) -> Duration {
-        ttl.get().saturating_sub(self.of(ttl))
+        ttl.get().saturating_sub(self.allowance(ttl))
     }
 }
 
+/// The fixed part of the drift allowance. It is needed because the nodes track expiry only in whole
+/// milliseconds.
 const EXPIRY_PRECISION: Duration = Duration::from_millis(2);
 
 #[cfg(test)]
@@ -95,19 +105,19 @@ mod tests {
     }
 
     #[test]
-    fn the_published_example_is_reproduced() {
+    fn default_drift_allowance_is_one_percent_plus_two_milliseconds() {
         let ttl = Ttl::new(Duration::from_millis(500), drift()).unwrap();
-        assert_eq!(drift().of(ttl), Duration::from_millis(7));
+        assert_eq!(drift().allowance(ttl), Duration::from_millis(7));
         assert_eq!(drift().validity(ttl), Duration::from_millis(493));
     }
 
     #[test]
-    fn the_longest_ttl_is_a_hundred_years() {
+    fn max_ttl_is_one_hundred_years() {
         assert_eq!(MAX_TTL.as_secs(), 3_153_600_000);
     }
 
     #[test]
-    fn factors_outside_of_zero_to_one_are_refused() {
+    fn drift_factor_must_be_at_least_zero_and_below_one() {
         for factor in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1.0, -f64::MIN_POSITIVE, 1.0, 2.0] {
             assert!(matches!(Drift::new(factor), Err(ConfigError::InvalidDriftFactor { .. })), "{factor}");
         }
@@ -116,12 +126,12 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_that_drift_uses_up_or_servers_refuse_is_refused() {
+    fn too_short_and_too_long_ttls_are_rejected() {
         for millis in [0, 1, 2] {
             let ttl = Duration::from_millis(millis);
             assert!(matches!(Ttl::new(ttl, drift()), Err(InvalidRequest::TtlTooShort { .. })), "{millis}");
         }
-        assert!(Ttl::new(Duration::from_micros(2_999), drift()).is_err(), "2 ms once rounded down");
+        assert!(Ttl::new(Duration::from_micros(2_999), drift()).is_err(), "the TTL rounds down to 2 ms");
         assert!(Ttl::new(Duration::from_millis(3), drift()).is_ok());
         assert!(Ttl::new(MAX_TTL, drift()).is_ok());
         for ttl in [MAX_TTL + Duration::from_nanos(1), Duration::from_millis(u64::MAX), Duration::MAX] {
@@ -136,19 +146,20 @@ mod tests {
             let Ok(ttl) = Ttl::new(Duration::from_nanos(nanos), drift) else { return Ok(()) };
             prop_assert!(ttl.get() <= Duration::from_nanos(nanos));
             prop_assert_eq!(ttl.get().subsec_nanos() % 1_000_000, 0);
-            // Exact value of the factor as a fraction of 2^64, compared in integers.
+            // Compute the exact allowance in integers, with the factor scaled by 2^64, so that the expected
+            // value has no floating-point error.
             let scaled = (factor * 2_f64.powi(64)) as u128;
             let least = mul_shift_64(ttl.get().as_nanos(), scaled) + 2_000_000;
-            let given = drift.of(ttl).as_nanos();
+            let given = drift.allowance(ttl).as_nanos();
             prop_assert!(given >= least, "{} < {}", given, least);
             prop_assert!(given <= least + ttl.get().as_nanos() / 1_000_000_000 + 2, "{} > {}", given, least);
-            prop_assert_eq!(drift.validity(ttl) + drift.of(ttl), ttl.get());
+            prop_assert_eq!(drift.validity(ttl) + drift.allowance(ttl), ttl.get());
         }
     }
 
     proptest! {
         #[test]
-        fn a_ttl_for_a_validity_leaves_it_and_hardly_more(nanos in 1..MAX_TTL.as_nanos() as u64 / 2, factor in 0.0..0.4_f64) {
+        fn ttl_for_gives_the_requested_validity_plus_at_most_2_ms(nanos in 1..MAX_TTL.as_nanos() as u64 / 2, factor in 0.0..0.4_f64) {
             let drift = Drift::new(factor).unwrap();
             let longest = Ttl::new(MAX_TTL, drift).unwrap();
             let validity = Duration::from_nanos(nanos);
@@ -159,7 +170,7 @@ mod tests {
         }
     }
 
-    /// `a * b >> 64` for `a < 2^64`, `b < 2^64`.
+    /// Returns `(a * b) >> 64`. Both arguments must be less than 2^64.
     fn mul_shift_64(a: u128, b: u128) -> u128 {
         let (low, high) = (b & u128::from(u32::MAX), b >> 32);
         ((a * low) >> 64) + ((a * high) >> 32)

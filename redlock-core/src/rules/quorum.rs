@@ -1,58 +1,64 @@
-//! Counting one round's votes, without clock or async: votes in, decision out.
+//! Counts the votes of a round, which is one request sent to all nodes. The caller turns each node's reply
+//! into a [`Vote`] and adds the vote to a [`Tally`]. The tally reports whether a quorum has granted the
+//! request, why the round failed if it did, and whether the remaining replies are still worth waiting for.
 
-/// The smallest majority of `nodes`: `nodes / 2 + 1`.
+/// Returns the smallest number of nodes that is a majority of `nodes`.
 pub(crate) fn quorum(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 
-/// The meaning of one node's reply for the round.
+/// How one node's reply counts towards the result of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Vote {
-    /// The node served the request: it holds the key, has extended it, or has removed it.
+    /// The node granted the request: it has stored, extended or removed the lock's key.
     Yes,
-    /// The node refused: another token is there, or none.
+    /// The node refused the request, because the key holds another client's lock token, or because a key that
+    /// the request needs does not exist.
     No,
-    /// The node did not reply, or could not serve the request now.
+    /// The node did not reply, or replied with a temporary error.
     Failed,
-    /// The node will never serve the request as it is configured.
+    /// The node replied with a permanent error, such as a missing permission. A retry cannot succeed until
+    /// the configuration changes.
     Rejected,
 }
 
-/// Whether a round is decided.
+/// The result of a round, given the votes that have arrived so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// The missing votes can still decide it.
+    /// The result depends on nodes that have not voted yet.
     Open,
-    /// A quorum has said yes.
-    Won,
-    /// A quorum can no longer say yes.
-    Lost,
+    /// A quorum of nodes has granted the request.
+    Succeeded,
+    /// The round cannot reach a quorum, even if all remaining nodes grant the request.
+    Failed,
 }
 
 /// Why a quorum was not reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LossReason {
-    /// A quorum of nodes replied, and some of them refused.
+pub(crate) enum FailureReason {
+    /// Enough nodes for a quorum either granted or refused the request, and at least one node refused.
     Refused,
-    /// Too few nodes replied.
+    /// Too few nodes granted or refused the request to form a quorum. The other nodes failed or have not
+    /// replied.
     NoQuorum,
-    /// So many nodes rejected the request that no quorum is left: retries are pointless.
+    /// So many nodes replied with a permanent error that the other nodes cannot form a quorum. Retrying
+    /// cannot help.
     Rejected,
 }
 
 /// How long a round that cannot succeed keeps waiting for the remaining replies.
 ///
-/// A successful round always ends as soon as it has a quorum. A failed round may need more replies to find out
-/// why it failed, and how much that matters depends on what the caller does next.
+/// A successful round always ends as soon as it has a quorum. A failed round may need more replies to find
+/// out why it failed, and how much that matters depends on what the caller does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// Another attempt will follow, so the round ends as early as possible. It waits only for replies that could
-    /// show that the nodes reject the request, which would make a retry pointless.
+    /// Another attempt will follow, so the round ends as early as possible. It waits only for replies that
+    /// could show that the nodes reject the request, which would make a retry pointless.
     WillRetry,
     /// No attempt will follow, so the round waits until it knows which error to report.
     LastAttempt,
-    /// The attempt follows a split vote. It waits until a majority has refused, because only those replies can
-    /// show whether another client holds the lock. `is_last` is set if no further attempt is allowed.
+    /// The attempt follows a split vote. It waits until a majority has refused, because only those replies
+    /// can show whether another client holds the lock. `is_last` is set if no further attempt is allowed.
     AfterSplitVote { is_last: bool },
     /// The round extends, releases or takes over a lock. It waits until it knows whether the lock is lost.
     Holder,
@@ -63,22 +69,23 @@ pub(crate) enum Patience {
 pub(crate) struct Tally {
     nodes: usize,
     quorum: usize,
-    /// How many of each vote, in the order of [`Vote`].
+    /// The number of votes of each kind, indexed by `Vote as usize`.
     votes: [usize; 4],
 }
 
 impl Tally {
+    /// Creates an empty tally for a round that needs a majority of `nodes`.
     pub(crate) fn new(nodes: usize) -> Self {
         Self::with_quorum(nodes, quorum(nodes))
     }
 
-    /// A round that needs more than a majority.
+    /// Creates an empty tally for a round that needs `quorum` grants, which may be more than a majority.
     pub(crate) fn with_quorum(nodes: usize, quorum: usize) -> Self {
         Self { nodes, quorum, votes: [0; 4] }
     }
 
-    /// The tally of another round of the same kind.
-    pub(crate) fn again(&self) -> Self {
+    /// Returns an empty tally with the same number of nodes and the same quorum.
+    pub(crate) fn cleared(&self) -> Self {
         Self::with_quorum(self.nodes, self.quorum)
     }
 
@@ -89,11 +96,11 @@ impl Tally {
     }
 
     pub(crate) fn decision(&self) -> Decision {
-        let yes = self.number(Vote::Yes);
+        let yes = self.count_of(Vote::Yes);
         if yes >= self.quorum {
-            Decision::Won
+            Decision::Succeeded
         } else if yes + self.missing() < self.quorum {
-            Decision::Lost
+            Decision::Failed
         } else {
             Decision::Open
         }
@@ -106,58 +113,67 @@ impl Tally {
         // Two competing clients that both waited for an unresponsive node would block each other until the
         // timeout. A client that can try again gives up instead, and so frees its keys.
         let can_retry = matches!(patience, Patience::WillRetry | Patience::AfterSplitVote { is_last: false });
-        if can_retry && self.number(Vote::No) > 0 && unresponsive == self.missing() {
+        if can_retry && self.count_of(Vote::No) > 0 && unresponsive == self.missing() {
             return true;
         }
-        let reason = self.loss_reason();
+        let reason = self.failure_reason();
         match (self.decision(), patience) {
-            (Decision::Won, _) => true,
+            (Decision::Succeeded, _) => true,
             (Decision::Open, _) => false,
-            (Decision::Lost, Patience::WillRetry) => {
-                reason != LossReason::NoQuorum || !self.may_be_rejected()
+            (Decision::Failed, Patience::WillRetry) => {
+                reason != FailureReason::NoQuorum || !self.may_be_rejected()
             }
-            (Decision::Lost, Patience::LastAttempt) => reason != LossReason::NoQuorum,
-            (Decision::Lost, Patience::AfterSplitVote { .. }) => self.number(Vote::No) >= quorum(self.nodes),
-            (Decision::Lost, Patience::Holder) => reason == LossReason::Rejected || self.no_quorum_holds(),
+            (Decision::Failed, Patience::LastAttempt) => reason != FailureReason::NoQuorum,
+            (Decision::Failed, Patience::AfterSplitVote { .. }) => {
+                self.count_of(Vote::No) >= quorum(self.nodes)
+            }
+            (Decision::Failed, Patience::Holder) => {
+                reason == FailureReason::Rejected || self.no_quorum_holds()
+            }
         }
     }
 
-    /// Why the round was not won. A missing vote counts as a node that did not reply, so the next vote may
-    /// change `NoQuorum` into another reason; the others are final.
-    pub(crate) fn loss_reason(&self) -> LossReason {
-        let yes = self.number(Vote::Yes);
-        let no = self.number(Vote::No);
-        if self.number(Vote::Rejected) > self.nodes - self.quorum {
-            LossReason::Rejected
+    /// Returns why the round failed. A node that has not voted yet is treated as unresponsive, so a later
+    /// vote may change `NoQuorum` into another reason. The other reasons are final.
+    pub(crate) fn failure_reason(&self) -> FailureReason {
+        let yes = self.count_of(Vote::Yes);
+        let no = self.count_of(Vote::No);
+        if self.count_of(Vote::Rejected) > self.nodes - self.quorum {
+            FailureReason::Rejected
         } else if no > 0 && yes + no >= self.quorum {
-            LossReason::Refused
+            FailureReason::Refused
         } else {
-            LossReason::NoQuorum
+            FailureReason::NoQuorum
         }
     }
 
-    /// Whether the missing votes may show that retries are pointless.
+    /// Returns whether at least one node has rejected the request, and the remaining nodes could add enough
+    /// rejections to make a retry pointless.
     fn may_be_rejected(&self) -> bool {
-        let rejected = self.number(Vote::Rejected);
+        let rejected = self.count_of(Vote::Rejected);
         rejected > 0 && rejected + self.missing() > self.nodes - self.quorum
     }
 
-    /// Whether so many nodes refused that no quorum holds the keys, whatever the others hold.
+    /// Returns whether so many nodes refused that the lock's keys cannot exist on a quorum, even if all other
+    /// nodes have them. For a client that held the lock, this proves that the lock is lost.
     pub(crate) fn no_quorum_holds(&self) -> bool {
-        self.number(Vote::No) > self.nodes - self.quorum
+        self.count_of(Vote::No) > self.nodes - self.quorum
     }
 
-    /// Whether the decision and its reason are final. Too few replies are a final reason once all have been
-    /// collected.
+    /// Returns whether later votes can change neither the decision nor the reason for a failure. The reason
+    /// `NoQuorum` is certain only after every node's vote has been counted.
     pub(crate) fn is_certain(&self) -> bool {
-        self.missing() == 0 || self.decision() != Decision::Open && self.loss_reason() != LossReason::NoQuorum
+        self.missing() == 0
+            || self.decision() != Decision::Open && self.failure_reason() != FailureReason::NoQuorum
     }
 
+    /// Returns the number of nodes that have not voted yet.
     pub(crate) fn missing(&self) -> usize {
         self.nodes - self.votes.iter().sum::<usize>()
     }
 
-    pub(crate) fn number(&self, wanted: Vote) -> usize {
+    /// Returns the number of nodes that voted `wanted`.
+    pub(crate) fn count_of(&self, wanted: Vote) -> usize {
         self.votes[wanted as usize]
     }
 }
@@ -168,8 +184,10 @@ mod tests {
 
     const VOTES: [Vote; 4] = [Vote::Yes, Vote::No, Vote::Failed, Vote::Rejected];
 
-    /// Every sequence of votes of `nodes` nodes, as (sequence, tally after each prefix), for each quorum.
-    fn every_sequence(nodes: usize, mut check: impl FnMut(&[Vote], &[Tally])) {
+    /// Calls `check` for every possible sequence of votes from `nodes` nodes, and for every valid quorum
+    /// size. `check` receives the sequence and the tallies, where the tally at index `i` has counted the
+    /// first `i` votes.
+    fn for_each_vote_sequence(nodes: usize, mut check: impl FnMut(&[Vote], &[Tally])) {
         for code in 0..VOTES.len().pow(nodes as u32) {
             let sequence: Vec<Vote> = (0..nodes)
                 .scan(code, |code, _| {
@@ -179,18 +197,18 @@ mod tests {
                 })
                 .collect();
             for quorum in quorum(nodes)..=nodes {
-                let mut prefixes = vec![Tally::with_quorum(nodes, quorum)];
+                let mut tallies = vec![Tally::with_quorum(nodes, quorum)];
                 for (voted, vote) in sequence.iter().enumerate() {
-                    prefixes.push(prefixes[voted].clone());
-                    prefixes[voted + 1].count(*vote);
+                    tallies.push(tallies[voted].clone());
+                    tallies[voted + 1].count(*vote);
                 }
-                check(&sequence, &prefixes);
+                check(&sequence, &tallies);
             }
         }
     }
 
     #[test]
-    fn a_quorum_is_the_smallest_majority() {
+    fn quorum_is_the_smallest_majority() {
         let quorums: Vec<usize> = (1..=7).map(quorum).collect();
         assert_eq!(quorums, [1, 2, 2, 3, 3, 4, 4]);
         for nodes in 1..100 {
@@ -200,48 +218,50 @@ mod tests {
     }
 
     #[test]
-    fn every_round_is_decided_as_early_as_possible_and_never_changes_its_mind() {
+    fn round_is_decided_as_early_as_possible_and_the_decision_is_final() {
         for nodes in 1..=6 {
-            every_sequence(nodes, |sequence, prefixes| {
-                for (voted, tally) in prefixes.iter().enumerate() {
+            for_each_vote_sequence(nodes, |sequence, tallies| {
+                for (voted, tally) in tallies.iter().enumerate() {
                     let yes = sequence[..voted].iter().filter(|vote| **vote == Vote::Yes).count();
                     let best = yes + nodes - voted;
                     let expected = match (yes >= tally.quorum, best >= tally.quorum) {
-                        (true, _) => Decision::Won,
+                        (true, _) => Decision::Succeeded,
                         (false, true) => Decision::Open,
-                        (false, false) => Decision::Lost,
+                        (false, false) => Decision::Failed,
                     };
                     assert_eq!(tally.decision(), expected, "{sequence:?} after {voted}");
                 }
-                let decided: Vec<Decision> = prefixes
+                let decided: Vec<Decision> = tallies
                     .iter()
                     .map(Tally::decision)
                     .skip_while(|decision| *decision == Decision::Open)
                     .collect();
                 assert!(decided.windows(2).all(|pair| pair[0] == pair[1]), "{sequence:?}: {decided:?}");
-                assert!(!decided.is_empty(), "{sequence:?} hangs");
+                assert!(!decided.is_empty(), "{sequence:?} is never decided");
             });
         }
     }
 
     #[test]
-    fn a_tie_is_lost_without_the_last_vote() {
+    fn round_fails_as_soon_as_half_of_the_nodes_refuse() {
         let mut tally = Tally::new(4);
         tally.count(Vote::Yes);
         tally.count(Vote::No);
         assert_eq!(tally.decision(), Decision::Open);
         tally.count(Vote::No);
-        assert_eq!(tally.decision(), Decision::Lost);
+        assert_eq!(tally.decision(), Decision::Failed);
     }
 
+    /// Every reason except `NoQuorum` is definite. The test also checks that `no_quorum_holds` never goes
+    /// back from `true` to `false`.
     #[test]
-    fn later_votes_change_neither_the_reason_of_a_loss_nor_that_no_quorum_holds() {
+    fn later_votes_do_not_change_a_definite_failure_reason() {
         for nodes in 1..=6 {
-            every_sequence(nodes, |sequence, prefixes| {
-                for pair in prefixes.windows(2) {
-                    let settled = pair[0].loss_reason();
+            for_each_vote_sequence(nodes, |sequence, tallies| {
+                for pair in tallies.windows(2) {
+                    let settled = pair[0].failure_reason();
                     assert!(
-                        settled == LossReason::NoQuorum || settled == pair[1].loss_reason(),
+                        settled == FailureReason::NoQuorum || settled == pair[1].failure_reason(),
                         "{sequence:?}"
                     );
                     assert!(!pair[0].no_quorum_holds() || pair[1].no_quorum_holds(), "{sequence:?}");
@@ -251,16 +271,16 @@ mod tests {
     }
 
     #[test]
-    fn a_certain_result_stays_and_an_uncertain_one_may_change() {
+    fn result_reported_as_certain_matches_the_final_result() {
         for nodes in 1..=5 {
-            every_sequence(nodes, |sequence, prefixes| {
-                let result = |tally: &Tally| (tally.decision(), tally.loss_reason());
-                let last = &prefixes[nodes];
+            for_each_vote_sequence(nodes, |sequence, tallies| {
+                let result = |tally: &Tally| (tally.decision(), tally.failure_reason());
+                let last = &tallies[nodes];
                 assert!(last.is_certain());
-                for tally in prefixes.iter().filter(|tally| tally.is_certain()) {
+                for tally in tallies.iter().filter(|tally| tally.is_certain()) {
                     assert_eq!(tally.decision(), last.decision(), "{sequence:?}");
                     assert!(
-                        tally.decision() == Decision::Won || result(tally) == result(last),
+                        tally.decision() == Decision::Succeeded || result(tally) == result(last),
                         "{sequence:?}"
                     );
                 }
@@ -269,7 +289,7 @@ mod tests {
         let mut tally = Tally::new(3);
         tally.count(Vote::Failed);
         tally.count(Vote::Failed);
-        assert_eq!(tally.decision(), Decision::Lost);
+        assert_eq!(tally.decision(), Decision::Failed);
         assert!(!tally.is_certain());
     }
 
@@ -284,8 +304,8 @@ mod tests {
             Patience::AfterSplitVote { is_last: true },
             Patience::Holder,
         ];
-        // Each row has the votes so far of five nodes, how many of the other nodes are unresponsive, and whether
-        // the round is final for each of the `patiences`.
+        // Each row has the votes so far of five nodes, how many of the other nodes are unresponsive, and
+        // whether the round is final for each of the `patiences`.
         for (case, votes, unresponsive, expected) in [
             ("no replies", &[][..], 0, [false; 5]),
             ("a quorum has granted", &[Yes, Yes, Yes], 0, [true; 5]),
@@ -314,29 +334,34 @@ mod tests {
         }
     }
 
-    /// Also that of a round with a quorum of grants: they may be too late, or agree on no fencing token.
+    /// The test includes rounds in which a quorum granted the request. Such a round can still fail and need a
+    /// reason, because its grants may arrive too late or may not agree on a fencing token.
     #[test]
-    fn a_loss_is_named_after_what_a_quorum_said() {
+    fn failure_reason_follows_from_the_vote_counts() {
         for nodes in 1..=6 {
-            every_sequence(nodes, |sequence, prefixes| {
-                let number = |wanted| sequence.iter().filter(|vote| **vote == wanted).count();
-                let tally = &prefixes[nodes];
-                let expected = if nodes - number(Vote::Rejected) < tally.quorum {
-                    LossReason::Rejected
-                } else if number(Vote::No) > 0 && number(Vote::Yes) + number(Vote::No) >= tally.quorum {
-                    LossReason::Refused
+            for_each_vote_sequence(nodes, |sequence, tallies| {
+                let count_of = |wanted| sequence.iter().filter(|vote| **vote == wanted).count();
+                let tally = &tallies[nodes];
+                let expected = if nodes - count_of(Vote::Rejected) < tally.quorum {
+                    FailureReason::Rejected
+                } else if count_of(Vote::No) > 0 && count_of(Vote::Yes) + count_of(Vote::No) >= tally.quorum {
+                    FailureReason::Refused
                 } else {
-                    LossReason::NoQuorum
+                    FailureReason::NoQuorum
                 };
-                assert_eq!(tally.loss_reason(), expected, "{sequence:?}");
-                assert_eq!(tally.no_quorum_holds(), nodes - number(Vote::No) < tally.quorum, "{sequence:?}");
+                assert_eq!(tally.failure_reason(), expected, "{sequence:?}");
+                assert_eq!(
+                    tally.no_quorum_holds(),
+                    nodes - count_of(Vote::No) < tally.quorum,
+                    "{sequence:?}"
+                );
             });
         }
     }
 
     #[test]
     #[should_panic(expected = "voted twice")]
-    fn more_votes_than_nodes_are_a_bug() {
+    fn counting_more_votes_than_nodes_panics() {
         let mut tally = Tally::new(1);
         tally.count(Vote::No);
         tally.count(Vote::Yes);

@@ -1,18 +1,24 @@
-//! When a lock that is kept alive is extended, and for how long.
+//! Schedules the automatic extensions of a lock that is kept alive. Each extension is due at a random time
+//! between a third and a half of the TTL after the previous extension began. A failed extension is retried
+//! after a tenth of the TTL. If the drift allowance takes up much of the TTL, all of these intervals shrink
+//! so that they fit into the lock's validity.
 
 use std::time::{Duration, Instant};
 
 use crate::rules::drift::{Drift, Ttl};
 
-/// How one lock is kept alive. Its moments count from the last success, not from the remaining validity: a
-/// third of the rest, again and again, would approach the deadline without ever reaching it.
+/// The extension schedule of one lock.
+///
+/// The intervals have a fixed length and count from the last successful extension. They are not fractions of
+/// the remaining validity, because such intervals would become ever shorter as the lock approached its
+/// expiry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Renewal {
     ttl: Ttl,
-    /// What the moments are shares of: the TTL, or less when drift takes so much of it that the validity would
-    /// end before half of the TTL has passed.
+    /// The duration from which all intervals are derived. It normally equals the TTL. With a large drift
+    /// allowance it is shorter, so that even the latest extension is due after 75% of the validity.
     span: Duration,
-    /// When the lock has been held for long enough.
+    /// The end of the lock's maximum hold, if it has one. No extension starts after this time.
     until: Option<Instant>,
 }
 
@@ -26,27 +32,31 @@ impl Renewal {
         self.until
     }
 
-    /// When the first extension is due. `start` is when the round of the present validity began, if that was
-    /// for the TTL. A longer validity is no reason to wait longer: nodes may lose the keys all the same, and
-    /// an extension puts them back. `draw` returns a random number from 0 to its argument.
-    pub(crate) fn first(&self, now: Instant, start: Instant, draw: impl FnOnce(u64) -> u64) -> Instant {
-        self.next(start.min(now), draw)
+    /// Returns when the first extension is due. `start` is when the last successful acquire or extension
+    /// began, and `draw` returns a random number from 0 to its argument.
+    ///
+    /// The schedule is the same even if the lock currently has more validity than its TTL would give it.
+    /// Nodes can lose their keys at any time, and regular extensions restore those keys.
+    pub(crate) fn first_due(&self, now: Instant, start: Instant, draw: impl FnOnce(u64) -> u64) -> Instant {
+        self.next_due(start.min(now), draw)
     }
 
-    /// When the next extension is due, after one that began at `start`.
-    pub(crate) fn next(&self, start: Instant, draw: impl FnOnce(u64) -> u64) -> Instant {
-        let (earliest, latest) = (self.span / EARLIEST_SHARE, self.span / LATEST_SHARE);
-        let spread = u64::try_from((latest - earliest).as_nanos()).unwrap_or(u64::MAX);
-        start + earliest + Duration::from_nanos(draw(spread))
+    /// Returns when the next extension is due, after a successful extension that began at `start`. `draw`
+    /// supplies the jitter, and returns a random number from 0 to its argument.
+    pub(crate) fn next_due(&self, start: Instant, draw: impl FnOnce(u64) -> u64) -> Instant {
+        let (earliest, latest) = (self.span / EARLIEST_DIVISOR, self.span / LATEST_DIVISOR);
+        let max_jitter = u64::try_from((latest - earliest).as_nanos()).unwrap_or(u64::MAX);
+        start + earliest + Duration::from_nanos(draw(max_jitter))
     }
 
-    /// When the next extension is due, after one that failed.
-    pub(crate) fn retry(&self, now: Instant) -> Instant {
+    /// Returns when to retry an extension that failed at `now`.
+    pub(crate) fn retry_due(&self, now: Instant) -> Instant {
         now + self.span / TRIES_PER_SPAN
     }
 
-    /// How long an extension may wait for replies with this remaining validity: half of it, so that there is
-    /// time for another try, or all of it when another try would come too late.
+    /// Returns how long an extension may wait for replies when the lock has `left` validity remaining. The
+    /// timeout is half of `left`, which leaves time for a retry. If the other half is too short for the retry
+    /// delay, the extension may use all of `left`.
     pub(crate) fn timeout(&self, left: Duration) -> Duration {
         if left / 2 > self.span / TRIES_PER_SPAN { left / 2 } else { left }
     }
@@ -57,12 +67,13 @@ impl Renewal {
     }
 }
 
-/// An extension comes a third of the span after the last one ...
-const EARLIEST_SHARE: u32 = 3;
-/// ... or up to a half of it.
-const LATEST_SHARE: u32 = 2;
+/// The shortest interval between successful extensions is the span divided by this number.
+const EARLIEST_DIVISOR: u32 = 3;
+/// The longest interval between successful extensions is the span divided by this number.
+const LATEST_DIVISOR: u32 = 2;
+/// The delay before a failed extension is retried is the span divided by this number.
 const TRIES_PER_SPAN: u32 = 10;
-/// No lock is extended again and again without a pause, however short it is.
+/// The lower limit for the span. It prevents a lock with a tiny validity from being extended in a busy loop.
 const SHORTEST_SPAN: Duration = Duration::from_micros(300);
 
 #[cfg(test)]
@@ -83,55 +94,60 @@ mod tests {
         Instant::now()
     }
 
-    fn first(_: u64) -> u64 {
+    fn no_jitter(_: u64) -> u64 {
         0
     }
 
-    fn last(max: u64) -> u64 {
+    fn full_jitter(max: u64) -> u64 {
         max
     }
 
     #[test]
-    fn extensions_come_after_a_third_to_a_half_of_the_ttl_however_long_they_take() {
+    fn extension_is_due_after_a_third_to_a_half_of_the_ttl() {
         let (renewal, start) = (renewal(None), some_instant());
-        assert_eq!(renewal.first(start + seconds(4), start, first), start + seconds(10));
-        assert_eq!(renewal.first(start, start + seconds(50), first), start + seconds(10));
-        assert_eq!(renewal.next(start + seconds(10), first), start + seconds(20));
-        assert_eq!(renewal.next(start + seconds(20), last), start + seconds(35));
-        assert_eq!(renewal.next(start, |max| max / 5), start + seconds(11));
+        assert_eq!(renewal.first_due(start + seconds(4), start, no_jitter), start + seconds(10));
+        assert_eq!(renewal.first_due(start, start + seconds(50), no_jitter), start + seconds(10));
+        assert_eq!(renewal.next_due(start + seconds(10), no_jitter), start + seconds(20));
+        assert_eq!(renewal.next_due(start + seconds(20), full_jitter), start + seconds(35));
+        assert_eq!(renewal.next_due(start, |max| max / 5), start + seconds(11));
     }
 
-    /// `redlock run` stops its command when a third of the TTL is left, and its manual promises this.
+    /// `redlock run` stops its command when only a third of the TTL is left. Its manual promises that an
+    /// outage of a tenth of the TTL does not cause this, so the retry of a failed extension must come
+    /// earlier.
     #[test]
-    fn an_outage_of_a_tenth_of_the_ttl_leaves_time_for_an_extension_before_the_last_third() {
+    fn failed_extension_is_retried_while_a_third_of_the_ttl_remains() {
         let (renewal, start) = (renewal(None), some_instant());
-        let second_try = renewal.retry(renewal.next(start, last));
+        let second_try = renewal.retry_due(renewal.next_due(start, full_jitter));
         let validity = Drift::new(0.01).unwrap().validity(renewal.ttl);
         assert!(second_try - start + seconds(10) < validity);
     }
 
     #[test]
-    fn an_extension_comes_before_the_validity_ends_however_much_of_the_ttl_is_drift() {
+    fn extension_is_due_before_expiry_even_with_a_large_drift_allowance() {
         let start = some_instant();
         for (millis, factor) in [(3, 0.01), (4, 0.01), (100, 0.5), (30_000, 0.7), (30_000, 0.999)] {
             let drift = Drift::new(factor).unwrap();
             let ttl = Ttl::new(Duration::from_millis(millis), drift).unwrap();
             let (renewal, validity) = (Renewal::new(ttl, drift, None), drift.validity(ttl));
-            let due = renewal.next(start, last) - start;
+            let due = renewal.next_due(start, full_jitter) - start;
             assert!(due * 4 <= validity * 3, "{due:?}, with {ttl:?} and {validity:?}");
         }
     }
 
     #[test]
-    fn even_the_shortest_lock_is_not_extended_without_a_pause() {
+    fn very_short_lock_still_pauses_between_extensions() {
         let (start, drift) = (some_instant(), Drift::new(0.333_333).unwrap());
         let ttl = Ttl::new(Duration::from_millis(3), drift).unwrap();
         assert!(drift.validity(ttl) < Duration::from_nanos(2_000));
-        assert_eq!(Renewal::new(ttl, drift, None).next(start, first), start + Duration::from_micros(100));
+        assert_eq!(
+            Renewal::new(ttl, drift, None).next_due(start, no_jitter),
+            start + Duration::from_micros(100)
+        );
     }
 
     #[test]
-    fn an_extension_leaves_time_for_another_while_there_is_any() {
+    fn extension_timeout_leaves_time_for_a_retry_if_possible() {
         let renewal = renewal(None);
         assert_eq!(renewal.timeout(seconds(20)), seconds(10));
         assert_eq!(renewal.timeout(seconds(7)), seconds(7) / 2);
@@ -140,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_extension_is_tried_again_at_a_bounded_rate() {
+    fn failed_extension_is_retried_after_a_tenth_of_the_ttl() {
         let start = some_instant();
-        assert_eq!(renewal(None).retry(start), start + seconds(3));
+        assert_eq!(renewal(None).retry_due(start), start + seconds(3));
     }
 
     #[test]

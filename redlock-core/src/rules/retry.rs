@@ -1,23 +1,28 @@
-//! The retry policy: how many attempts, and after which delay.
+//! Decides how often a call retries and how long it waits between attempts. A [`RetryPolicy`] holds the
+//! options that the user has set. Each call creates its own [`Delays`] from the policy, which produces one
+//! delay at a time, adds jitter, and counts the retries that remain.
 
 use std::{fmt, sync::Arc, time::Duration};
 
-/// How failed attempts are retried. The default is 3 retries, each after 200 ms +- 100 ms.
+/// The options for retrying failed attempts. The default is 3 retries, each after a random delay of 100 to
+/// 300 ms.
 #[derive(Clone, Debug)]
 pub(crate) struct RetryPolicy {
-    /// How many delays a call may wait for. `None` means no limit.
+    /// The number of retry delays that a call may wait through. `None` means no limit.
     pub(crate) count: Option<u32>,
-    /// A hard limit on attempts, including those that use up no delay. `None` means no limit.
+    /// The maximum number of attempts. Unlike `count`, this limit includes attempts that start before a delay
+    /// ends, for example after a release notification. `None` means no limit.
     pub(crate) max_attempts: Option<u32>,
     pub(crate) delay: Delay,
-    /// Whether the last one of custom delays comes again and again.
+    /// Whether a call keeps repeating the last custom delay after the user's iterator has ended.
     pub(crate) repeats_last: bool,
-    /// For how long a call tries at most.
+    /// The total time for which a call may keep trying. `None` means no limit.
     pub(crate) acquire_timeout: Option<Duration>,
 }
 
 impl RetryPolicy {
-    /// Whether there is only one attempt.
+    /// Returns whether the policy allows no retry delays, so that a call does not wait for a lock that is
+    /// held.
     pub(crate) fn is_single(&self) -> bool {
         self.count == Some(0)
     }
@@ -33,20 +38,22 @@ impl Default for RetryPolicy {
         Self {
             count: Some(3),
             max_attempts: None,
-            delay: Delay::Usual,
+            delay: Delay::Default,
             repeats_last: false,
             acquire_timeout: None,
         }
     }
 }
 
+/// How a call chooses the delay before each retry.
 #[derive(Clone)]
 pub(crate) enum Delay {
-    /// [`USUAL_DELAY`] +- [`USUAL_JITTER`]. It may grow in a call without a retry count.
-    Usual,
-    /// Uniform in `delay - jitter ..= delay + jitter`, never below zero.
+    /// A random delay within [`DEFAULT_JITTER`] of [`DEFAULT_DELAY`]. If the call has no retry count, the
+    /// delay can grow exponentially (see [`Delays::grow`]).
+    Default,
+    /// A delay chosen uniformly from `delay - jitter ..= delay + jitter`, but never less than [`MIN_DELAY`].
     Fixed { delay: Duration, jitter: Duration },
-    /// A new iterator for each call.
+    /// The user's function, which creates a new iterator of delays for each call.
     Custom(Arc<dyn Fn() -> BoxedDelays + Send + Sync>),
 }
 
@@ -61,9 +68,14 @@ impl Delay {
         *self = Self::Fixed { delay: self.fixed().0, jitter };
     }
 
-    /// The delay and the jitter that were set, or the usual ones.
+    /// Returns the delay and the jitter that the user has set, or the defaults if this is not a `Fixed`
+    /// delay.
     fn fixed(&self) -> (Duration, Duration) {
-        if let Self::Fixed { delay, jitter } = *self { (delay, jitter) } else { (USUAL_DELAY, USUAL_JITTER) }
+        if let Self::Fixed { delay, jitter } = *self {
+            (delay, jitter)
+        } else {
+            (DEFAULT_DELAY, DEFAULT_JITTER)
+        }
     }
 }
 
@@ -74,13 +86,16 @@ impl fmt::Debug for Delay {
     }
 }
 
-/// The delays of one call.
+/// The sequence of retry delays for one call.
 pub(crate) struct Delays<'a> {
     policy: &'a RetryPolicy,
+    /// The number of delays that the call may still use. `None` means no limit.
     left: Option<u32>,
     custom: Option<BoxedDelays>,
-    /// The next one, before its jitter.
+    /// The next delay, before jitter and growth are applied. `None` means that the custom delays have run
+    /// out.
     next: Option<Duration>,
+    /// The multiplier by which the delays have grown. It is 1 until `grow` increases it.
     factor: u32,
 }
 
@@ -91,45 +106,53 @@ impl<'a> Delays<'a> {
         Self { policy, left: policy.count, custom, next, factor: 1 }
     }
 
-    pub(crate) fn are_over(&self) -> bool {
+    /// Returns whether the call has used all of its delays.
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.left == Some(0) || self.next.is_none()
     }
 
-    /// Whether there is always another one. Delays of the user may end.
-    pub(crate) fn are_endless(&self) -> bool {
+    /// Returns whether the delays can never run out. This is `false` for custom delays, because the user's
+    /// iterator may end.
+    pub(crate) fn is_endless(&self) -> bool {
         self.left.is_none() && self.custom.is_none()
     }
 
-    /// Doubles the delays to come, unless the user has set or counted them; with `false`, they are as at
-    /// first again. Returns whether they had grown.
-    pub(crate) fn grow(&mut self, yes: bool) -> bool {
-        let grows = yes && self.left.is_none() && matches!(self.policy.delay, Delay::Usual);
+    /// Doubles all later delays if `should_grow` is set, up to [`MAX_FACTOR`] times their initial length.
+    /// Otherwise resets them to that length. Delays never grow if the user has chosen them or the call has a
+    /// retry count.
+    ///
+    /// Returns whether the delays had already grown before this call.
+    pub(crate) fn grow(&mut self, should_grow: bool) -> bool {
+        let grows = should_grow && self.left.is_none() && matches!(self.policy.delay, Delay::Default);
         let had_grown = self.factor > 1;
         self.factor = if grows { MAX_FACTOR.min(2 * self.factor) } else { 1 };
         had_grown
     }
 
-    /// The delay before the next attempt. `draw` returns a random time up to its argument.
-    pub(crate) fn next(&mut self, draw: impl FnOnce(Duration) -> Duration) -> Option<Duration> {
-        let mut delay = self.next.filter(|_| !self.are_over())?;
+    /// Uses up one retry and returns the delay before it, or returns `None` if no retry is left.
+    /// `random_delay` supplies the jitter, and returns a random duration up to its argument.
+    pub(crate) fn next(&mut self, random_delay: impl FnOnce(Duration) -> Duration) -> Option<Duration> {
+        let mut delay = self.next.filter(|_| !self.is_exhausted())?;
         self.left = self.left.map(|left| left - 1);
         if let Some(custom) = &mut self.custom {
             self.next = custom.next().or(self.policy.repeats_last.then_some(delay));
         } else {
             let jitter = self.policy.delay.fixed().1.min(MAX_JITTER);
-            delay = delay.saturating_add(draw(2 * jitter)).saturating_sub(jitter);
+            delay = delay.saturating_add(random_delay(2 * jitter)).saturating_sub(jitter);
         }
         Some(delay.max(MIN_DELAY).saturating_mul(self.factor))
     }
 }
 
-pub(crate) const USUAL_DELAY: Duration = Duration::from_millis(200);
-pub(crate) const USUAL_JITTER: Duration = Duration::from_millis(100);
-/// The usual delay grows up to 3.2 s.
+pub(crate) const DEFAULT_DELAY: Duration = Duration::from_millis(200);
+pub(crate) const DEFAULT_JITTER: Duration = Duration::from_millis(100);
+/// The limit on exponential growth. It caps the default delay at an average of 3.2 s.
 const MAX_FACTOR: u32 = 16;
-/// Half of the range of a draw: 292 years, which exceed any wait.
+/// The largest jitter, chosen so that the random range of twice the jitter fits into `u64` nanoseconds. At
+/// 292 years, this limit does not affect any real wait.
 const MAX_JITTER: Duration = Duration::from_nanos(u64::MAX / 2);
-/// Keeps a policy without delays from spinning: a round on an in-process node may take no time at all.
+/// The shortest retry delay. Without it, a delay of zero would cause a busy loop, because an attempt on
+/// in-memory nodes can complete instantly.
 pub(crate) const MIN_DELAY: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
@@ -137,20 +160,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_policy_has_its_delays_at_both_ends_of_the_jitter() {
+    fn each_retry_policy_yields_the_expected_shortest_and_longest_delays() {
         let ms = Duration::from_millis;
         let fixed = |delay, jitter| Delay::Fixed { delay, jitter };
         let custom = Delay::Custom(Arc::new(move || Box::new([ms(50), ms(70)].into_iter())));
         let [mut delay_set, mut jitter_set] = [custom.clone(), custom.clone()];
         delay_set.set_delay(ms(150));
         jitter_set.set_jitter(ms(5));
-        let (most, ages) = (Duration::MAX.as_millis(), MAX_JITTER.as_millis());
+        let (max_millis, max_jitter_millis) = (Duration::MAX.as_millis(), MAX_JITTER.as_millis());
         for (count, delay, repeats_last, shortest, longest) in [
-            (RetryPolicy::default().count, Delay::Usual, false, &[100; 3][..], &[300; 3][..]),
-            (Some(0), Delay::Usual, false, &[], &[]),
+            (RetryPolicy::default().count, Delay::Default, false, &[100; 3][..], &[300; 3][..]),
+            (Some(0), Delay::Default, false, &[], &[]),
             (
                 None,
-                Delay::Usual,
+                Delay::Default,
                 false,
                 &[100, 200, 400, 800, 1_600, 1_600],
                 &[300, 600, 1_200, 2_400, 4_800, 4_800],
@@ -158,15 +181,15 @@ mod tests {
             (None, delay_set, false, &[50; 6], &[250; 6]),
             (Some(1), jitter_set, false, &[195], &[205]),
             (Some(1), fixed(ms(0), ms(0)), false, &[1], &[1]),
-            (Some(1), fixed(ms(200), Duration::MAX), false, &[1], &[200 + ages]),
-            (Some(1), fixed(Duration::MAX, ms(100)), false, &[most - 100], &[most - 100]),
+            (Some(1), fixed(ms(200), Duration::MAX), false, &[1], &[200 + max_jitter_millis]),
+            (Some(1), fixed(Duration::MAX, ms(100)), false, &[max_millis - 100], &[max_millis - 100]),
             (None, custom.clone(), false, &[50, 70], &[50, 70]),
             (Some(3), custom, true, &[50, 70, 70], &[50, 70, 70]),
         ] {
             let policy = RetryPolicy { count, delay, repeats_last, ..RetryPolicy::default() };
             for (end, expected) in [(0, shortest), (1, longest)] {
                 let mut delays = Delays::new(&policy);
-                let all = (0..6).map_while(|_| (delays.next(|most| most * end), delays.grow(true)).0);
+                let all = (0..6).map_while(|_| (delays.next(|max| max * end), delays.grow(true)).0);
                 assert_eq!(all.map(|delay| delay.as_millis()).collect::<Vec<_>>(), expected, "{policy:?}");
             }
         }

@@ -1,10 +1,14 @@
+//! Keeps a separate value, such as a connection, for each tokio runtime that uses a lock manager. This
+//! prevents a blocked or stopped runtime from stalling callers on another runtime. The tokio-specific storage
+//! is in `tokio/values.rs`, and this module adds a fallback value for callers outside tokio.
+
 use std::{
     fmt,
     sync::{Arc, OnceLock},
 };
 
 #[cfg(feature = "tokio")]
-use super::tokio::Own;
+use super::tokio::RuntimeValues;
 
 /// A container that keeps a separate value, such as a connection, for each tokio runtime.
 ///
@@ -32,9 +36,10 @@ use super::tokio::Own;
 /// `tokio` feature, that shared value is the only one.
 pub struct PerRuntime<T> {
     make: Box<dyn Fn() -> T + Send + Sync>,
+    /// The fallback value for callers that are outside tokio and do not borrow the value of a tokio runtime.
     shared: OnceLock<Arc<T>>,
     #[cfg(feature = "tokio")]
-    own: Own<T>,
+    by_runtime: RuntimeValues<T>,
 }
 
 impl<T: Send + Sync + 'static> PerRuntime<T> {
@@ -46,7 +51,7 @@ impl<T: Send + Sync + 'static> PerRuntime<T> {
             make: Box::new(make),
             shared: OnceLock::new(),
             #[cfg(feature = "tokio")]
-            own: Own::new(),
+            by_runtime: RuntimeValues::new(),
         }
     }
 
@@ -63,7 +68,7 @@ impl<T: Send + Sync + 'static> PerRuntime<T> {
     #[cfg_attr(not(feature = "tokio"), allow(unused_variables, reason = "only tokio has values to borrow"))]
     pub(crate) fn get_or_borrow(&self, may_borrow: fn() -> bool) -> Arc<T> {
         #[cfg(feature = "tokio")]
-        if let Some(value) = self.own.get(&self.make, may_borrow) {
+        if let Some(value) = self.by_runtime.get(&self.make, may_borrow) {
             return value;
         }
         self.shared.get_or_init(|| Arc::new((self.make)())).clone()

@@ -1,10 +1,13 @@
+//! Implements [`Runtime`] for smol. Tasks run on smol's global executor, and timers are smol's own. Neither
+//! ever shuts down, so this implementation needs none of the fallbacks that the tokio implementation has.
+
 use std::time::{Duration, Instant};
 
 use smol::Timer;
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 use super::suspend::suspended_time;
-use super::{BoxFuture, Runtime, after_first_step};
+use super::{BoxFuture, Runtime, poll_once};
 
 /// The [`Runtime`] for smol, which uses smol's timers and its global executor.
 ///
@@ -45,7 +48,10 @@ impl SmolRuntime {
 }
 
 impl Runtime for SmolRuntime {
-    #[allow(clippy::disallowed_methods, reason = "this is where the time comes from")]
+    #[allow(
+        clippy::disallowed_methods,
+        reason = "the rest of the library reads the clock through this method"
+    )]
     fn now(&self) -> Instant {
         let now = Instant::now();
         #[cfg(any(target_os = "linux", target_os = "android"))]
@@ -58,7 +64,8 @@ impl Runtime for SmolRuntime {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<()> {
-        // A timer that is too far away for the clock never fires.
+        // This cannot panic for a huge duration. If the deadline overflows the clock, smol creates a timer
+        // that never fires.
         let timer = Timer::after(duration);
         Box::pin(async move {
             timer.await;
@@ -70,7 +77,7 @@ impl Runtime for SmolRuntime {
     }
 
     fn spawn_eagerly(&self, task: BoxFuture<()>) {
-        after_first_step(task).into_iter().for_each(|task| self.spawn(task));
+        poll_once(task).into_iter().for_each(|task| self.spawn(task));
     }
 }
 
@@ -79,15 +86,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_moves_together_with_sleep_and_tasks_run_without_a_caller_that_waits() {
+    fn spawned_task_runs_in_the_background_and_sleeps_for_the_full_duration() {
         let runtime = SmolRuntime::new();
         let (sender, receiver) = std::sync::mpsc::channel();
         let start = runtime.now();
-        let slept = runtime.sleep(Duration::from_millis(30));
-        let there = runtime.clone();
+        let sleep = runtime.sleep(Duration::from_millis(30));
+        let task_runtime = runtime.clone();
         runtime.spawn(Box::pin(async move {
-            slept.await;
-            sender.send(there.now()).unwrap();
+            sleep.await;
+            sender.send(task_runtime.now()).unwrap();
         }));
         let passed = receiver.recv().unwrap() - start;
         assert!(passed >= Duration::from_millis(30), "{passed:?}");
@@ -95,19 +102,19 @@ mod tests {
 
     #[cfg(any(target_os = "linux", target_os = "android"))]
     #[test]
-    fn suspended_time_is_counted() {
+    fn clock_includes_time_spent_suspended() {
         let runtime = SmolRuntime::new();
         let before = runtime.now();
-        crate::runtime::suspend::pretend(Duration::from_secs(3_600));
+        crate::runtime::suspend::simulate_suspension(Duration::from_secs(3_600));
         let ahead = runtime.now() - before;
         assert!(ahead > Duration::from_secs(3_590), "{ahead:?}");
     }
 
     #[test]
-    fn the_longest_sleep_does_not_panic_and_does_not_end() {
+    fn sleep_for_the_maximum_duration_stays_pending_without_panicking() {
         let runtime = SmolRuntime::new();
-        let mut slept = runtime.sleep(Duration::MAX);
+        let mut sleep = runtime.sleep(Duration::MAX);
         let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
-        assert!(slept.as_mut().poll(&mut cx).is_pending());
+        assert!(sleep.as_mut().poll(&mut cx).is_pending());
     }
 }

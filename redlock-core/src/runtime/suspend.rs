@@ -1,5 +1,6 @@
-//! How long the machine has been suspended. Meanwhile the monotonic clock of Linux, which `Instant` and tokio
-//! read, stands still, but the servers' keys still expire.
+//! Measures how long the machine has been suspended. On Linux, the monotonic clock behind `Instant` stops
+//! during a suspension, but a lock's keys continue to expire on the servers. The runtimes add the suspended
+//! time to their clocks, so that an expired lock does not look valid after the machine resumes.
 
 use std::{
     sync::{
@@ -11,66 +12,74 @@ use std::{
 
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-/// How long the machine has been suspended since the first call. It never goes back, and is the same for
-/// every clock in the process, so that their times can be compared.
+/// Returns how long the machine has been suspended since the first call to this function. The result never
+/// decreases. All runtimes in the process share the same count, so that their clocks remain comparable.
 pub(super) fn suspended_time() -> Duration {
-    static COUNTED: LazyLock<SuspendedTime> = LazyLock::new(SuspendedTime::default);
-    let counted = COUNTED.since_start();
+    static TRACKER: LazyLock<SuspendedTime> = LazyLock::new(SuspendedTime::default);
+    let suspended = TRACKER.since_start();
     #[cfg(test)]
-    let counted = counted + PRETENDED.get();
-    counted
+    let suspended = suspended + SIMULATED.get();
+    suspended
 }
 
 #[cfg(test)]
 thread_local! {
-    /// An additional time of suspension that this thread sees.
-    static PRETENDED: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
+    /// The simulated suspension that a test has added for this thread.
+    static SIMULATED: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
 }
 
-/// Makes this thread see a machine that has been suspended for so long.
+/// Makes `suspended_time` on this thread behave as if the machine had been suspended for an extra
+/// `suspended`.
 #[cfg(test)]
-pub(super) fn pretend(suspended: Duration) {
-    PRETENDED.set(suspended);
+pub(super) fn simulate_suspension(suspended: Duration) {
+    SIMULATED.set(suspended);
 }
 
+/// Tracks how long the machine has been suspended since this value was created.
 #[derive(Debug)]
 struct SuspendedTime {
+    /// The time for which the machine had already been suspended when this value was created.
     at_start: Duration,
-    /// The highest reading so far, in nanoseconds.
-    counted: AtomicU64,
+    /// The highest suspended time measured so far, in nanoseconds and excluding `at_start`.
+    highest: AtomicU64,
 }
 
 impl SuspendedTime {
     fn since_start(&self) -> Duration {
-        self.count(since_boot())
+        self.record(suspended_since_boot())
     }
 
-    /// Returns the highest of all readings. A reading is too low by the time between its two clocks, never
-    /// too high, and a clock made of it must not go back.
-    fn count(&self, suspended: Duration) -> Duration {
-        let more = suspended.saturating_sub(self.at_start);
-        let nanos = u64::try_from(more.as_nanos()).unwrap_or(u64::MAX);
-        // Nearly no reading is higher, and each write would take the memory away from all other cores.
-        let counted = self.counted.load(Ordering::Relaxed);
-        if nanos > counted {
-            self.counted.fetch_max(nanos, Ordering::Relaxed);
+    /// Records a reading from `suspended_since_boot`, and returns the highest suspended time measured so far.
+    /// A single reading can be slightly too low, but never too high. Using the maximum keeps the runtime's
+    /// clock from going backwards.
+    fn record(&self, suspended: Duration) -> Duration {
+        let since_start = suspended.saturating_sub(self.at_start);
+        let nanos = u64::try_from(since_start.as_nanos()).unwrap_or(u64::MAX);
+        // A new maximum is rare, so check before writing. Writing on every call would invalidate this cache
+        // line on all other cores.
+        let highest = self.highest.load(Ordering::Relaxed);
+        if nanos > highest {
+            self.highest.fetch_max(nanos, Ordering::Relaxed);
         }
-        Duration::from_nanos(counted.max(nanos))
+        Duration::from_nanos(highest.max(nanos))
     }
 }
 
 impl Default for SuspendedTime {
     fn default() -> Self {
-        Self { at_start: since_boot(), counted: AtomicU64::new(0) }
+        Self { at_start: suspended_since_boot(), highest: AtomicU64::new(0) }
     }
 }
 
-/// `CLOCK_BOOTTIME` counts suspended time, `CLOCK_MONOTONIC` does not; otherwise they run alike. The first is
-/// read first, so a thread that is delayed between the two sees too little, not too much.
-fn since_boot() -> Duration {
-    let with = read(ClockId::Boottime);
-    let without = read(ClockId::Monotonic);
-    with.saturating_sub(without)
+/// Returns how long the machine has been suspended since it booted. This is the difference between
+/// `CLOCK_BOOTTIME`, which includes suspended time, and `CLOCK_MONOTONIC`, which does not.
+///
+/// `CLOCK_BOOTTIME` is read first, so that a delay between the two reads makes the result too low rather than
+/// too high.
+fn suspended_since_boot() -> Duration {
+    let boot_time = read(ClockId::Boottime);
+    let awake_time = read(ClockId::Monotonic);
+    boot_time.saturating_sub(awake_time)
 }
 
 fn read(clock: ClockId) -> Duration {
@@ -83,18 +92,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suspended_time_is_counted_from_the_start_and_never_goes_back() {
+    fn suspended_time_starts_at_zero_and_never_decreases() {
         let seconds = Duration::from_secs;
-        let time = SuspendedTime { at_start: seconds(100), counted: AtomicU64::new(0) };
-        assert_eq!(time.count(seconds(100)), seconds(0));
-        assert_eq!(time.count(seconds(130)), seconds(30));
-        assert_eq!(time.count(seconds(129)), seconds(30));
-        assert_eq!(time.count(seconds(7)), seconds(30));
-        assert_eq!(time.count(seconds(131)), seconds(31));
+        let time = SuspendedTime { at_start: seconds(100), highest: AtomicU64::new(0) };
+        assert_eq!(time.record(seconds(100)), seconds(0));
+        assert_eq!(time.record(seconds(130)), seconds(30));
+        assert_eq!(time.record(seconds(129)), seconds(30));
+        assert_eq!(time.record(seconds(7)), seconds(30));
+        assert_eq!(time.record(seconds(131)), seconds(31));
     }
 
     #[test]
-    fn a_machine_that_is_awake_counts_next_to_nothing() {
+    fn suspended_time_stays_near_zero_while_the_machine_is_awake() {
         let time = SuspendedTime::default();
         for _ in 0..1_000 {
             time.since_start();

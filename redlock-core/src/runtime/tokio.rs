@@ -1,17 +1,22 @@
+//! Implements [`Runtime`] for tokio. A lock manager can be shared between tokio runtimes and can outlive the
+//! runtime that created it, so timers and tasks use the caller's runtime whenever there is one. The
+//! `library_runtime` module provides a fallback runtime on the library's own thread, `timer` provides timers
+//! that can move between runtimes, and `values` stores one value for each runtime.
+
 use std::time::{Duration, Instant};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 #[cfg(any(target_os = "linux", target_os = "android"))]
 use super::suspend::suspended_time;
-use super::{BoxFuture, Runtime, after_first_step};
+use super::{BoxFuture, Runtime, poll_once};
 
-mod own;
+mod library_runtime;
 mod timer;
 mod values;
 
-pub(crate) use self::own::Origin;
-pub(super) use self::values::Own;
+pub(crate) use self::library_runtime::Origin;
+pub(super) use self::values::RuntimeValues;
 
 /// The [`Runtime`] for tokio.
 ///
@@ -71,7 +76,9 @@ pub(super) use self::values::Own;
 /// `wait` is the full length of the interrupted wait. For example, a wait of 60 s ends at most 6 s late.
 #[derive(Clone, Debug)]
 pub struct TokioRuntime {
+    /// The runtime that this value was created for, which the submodules call the *home* runtime.
     handle: Handle,
+    /// Whether background tasks run only on `handle` and end when that runtime shuts down.
     is_bound: bool,
 }
 
@@ -108,7 +115,7 @@ impl TokioRuntime {
     #[must_use]
     #[track_caller]
     pub fn current() -> Self {
-        match Handle::try_current().ok().or_else(own::own_runtime) {
+        match Handle::try_current().ok().or_else(library_runtime::library_runtime) {
             Some(handle) => Self::new(handle),
             None => panic!("called outside a tokio runtime, and could not start a thread to run one"),
         }
@@ -153,29 +160,35 @@ impl Runtime for TokioRuntime {
     }
 
     fn alarm(&self, duration: Duration) -> BoxFuture<()> {
-        // One of a runtime's threads waits for all of its timers, and a task that it finds may block it.
-        let own = Handle::try_current().is_ok_and(|here| has_threads(&here)).then(own::own_runtime).flatten();
-        own.map_or_else(|| self.sleep(duration), |own| Box::pin(timer::arm(&own, duration)))
+        // In a multi-thread runtime, a single worker waits for all timers. If that worker picks up a task
+        // that blocks, every timer can be delayed. The alarm therefore uses a timer on the library's own
+        // thread.
+        let library = Handle::try_current()
+            .is_ok_and(|current| is_multi_thread(&current))
+            .then(library_runtime::library_runtime)
+            .flatten();
+        library.map_or_else(|| self.sleep(duration), |library| Box::pin(timer::sleep_on(&library, duration)))
     }
 
     fn spawn(&self, task: BoxFuture<()>) {
         if self.is_bound {
             drop(self.handle.spawn(task));
         } else {
-            own::spawn(&self.handle, task);
+            library_runtime::spawn(&self.handle, task);
         }
     }
 
     fn spawn_eagerly(&self, task: BoxFuture<()>) {
-        // Outside of every runtime, clients cannot send.
+        // Redis clients cannot send requests outside a tokio runtime, so the initial poll is skipped there.
         let is_inside = Handle::try_current().is_ok();
-        let task = if is_inside { after_first_step(task) } else { Some(task) };
+        let task = if is_inside { poll_once(task) } else { Some(task) };
         task.into_iter().for_each(|task| self.spawn(task));
     }
 }
 
-/// Whether a runtime has threads of its own. A current-thread one stands still unless a `block_on` drives it.
-fn has_threads(runtime: &Handle) -> bool {
+/// Returns whether `runtime` has worker threads, and so runs tasks by itself. A current-thread runtime runs
+/// tasks only while a `block_on` call drives it.
+fn is_multi_thread(runtime: &Handle) -> bool {
     runtime.runtime_flavor() == RuntimeFlavor::MultiThread
 }
 
@@ -197,7 +210,7 @@ mod tests {
     use super::*;
     use crate::{ConfigError, MemoryBackend, Redlock};
 
-    /// Wakes a thread that has no runtime.
+    /// A waker that unparks a thread, for polling futures outside any tokio runtime.
     struct Unpark(Thread);
 
     impl Wake for Unpark {
@@ -214,42 +227,43 @@ mod tests {
     }
 
     #[test]
-    fn a_paused_clock_is_followed_from_any_thread() {
+    fn paused_clock_is_visible_from_threads_outside_the_runtime() {
         let tokio = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let runtime = TokioRuntime::new(tokio.handle().clone());
         let start = runtime.now();
         tokio.block_on(runtime.sleep(Duration::from_secs(3600)));
-        let there = {
+        let now_on_other_thread = {
             let runtime = runtime.clone();
             thread::spawn(move || runtime.now()).join().unwrap()
         };
-        let passed = there - start;
+        let passed = now_on_other_thread - start;
         assert!((Duration::from_secs(3600)..Duration::from_secs(3601)).contains(&passed), "{passed:?}");
     }
 
     #[cfg(any(target_os = "linux", target_os = "android"))]
     #[test]
-    fn suspended_time_is_counted() {
+    fn clock_includes_time_spent_suspended() {
         let tokio = Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         let runtime = TokioRuntime::new(tokio.handle().clone());
         let before = runtime.now();
-        crate::runtime::suspend::pretend(Duration::from_secs(30));
+        crate::runtime::suspend::simulate_suspension(Duration::from_secs(30));
         let ahead = runtime.now() - before;
         assert!((Duration::from_secs(29)..Duration::from_secs(31)).contains(&ahead), "{ahead:?}");
     }
 
+    /// A task that has panicked must not be moved and polled again.
     #[test]
-    fn a_task_that_its_runtime_does_not_run_to_its_end_moves_and_one_that_panics_does_not() {
+    fn background_task_finishes_after_its_runtime_shuts_down() {
         assert_eq!(TokioRuntime::try_current().err(), Some(NoRuntime));
         let tokio = Builder::new_multi_thread().worker_threads(1).enable_time().build().unwrap();
         let runtime = TokioRuntime::new(tokio.handle().clone());
         let (sender, receiver) = channel();
         let spawn = |task: &'static str| {
-            let (sender, there) = (sender.clone(), runtime.clone());
+            let (sender, task_runtime) = (sender.clone(), runtime.clone());
             runtime.spawn(Box::pin(async move {
                 sender.send(("begins", task)).unwrap();
-                there.sleep(Duration::from_millis(30)).await;
-                assert_ne!(task, "panics", "in the background");
+                task_runtime.sleep(Duration::from_millis(30)).await;
+                assert_ne!(task, "panics", "this background task panics on purpose");
                 sender.send(("ends", task)).unwrap();
             }));
             assert_eq!(receiver.recv().unwrap(), ("begins", task));
@@ -258,13 +272,17 @@ mod tests {
         assert!(receiver.recv_timeout(Duration::from_millis(100)).is_err());
         spawn("a");
         drop(tokio);
-        assert_eq!(receiver.recv().unwrap(), ("ends", "a"), "half-way");
+        assert_eq!(
+            receiver.recv().unwrap(),
+            ("ends", "a"),
+            "a task that was running at shutdown must finish"
+        );
         spawn("b");
-        assert_eq!(receiver.recv().unwrap(), ("ends", "b"), "not begun");
+        assert_eq!(receiver.recv().unwrap(), ("ends", "b"), "a task spawned after shutdown must finish");
     }
 
     #[test]
-    fn a_timer_moves_to_the_runtime_that_waits_for_it() {
+    fn sleep_completes_whichever_runtime_or_thread_polls_it() {
         let runtime = |time| {
             let mut builder = Builder::new_current_thread();
             if time { builder.enable_time().build().unwrap() } else { builder.build().unwrap() }
@@ -272,23 +290,23 @@ mod tests {
         let ms = Duration::from_millis;
         let (home, other, no_timer) = (runtime(true), runtime(true), runtime(false));
         let clock = TokioRuntime::new(home.handle().clone());
-        let slept = || {
-            let mut slept = clock.sleep(ms(30));
+        let started_sleep = || {
+            let mut sleep = clock.sleep(ms(30));
             let _inside = home.enter();
-            assert!(slept.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-            slept
+            assert!(sleep.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            sleep
         };
         let start = clock.now();
-        other.block_on(slept());
-        no_timer.block_on(slept());
+        other.block_on(started_sleep());
+        no_timer.block_on(started_sleep());
         no_timer.block_on(async { clock.sleep(ms(10)).await });
-        block_on_outside(slept());
-        let (first, second) = (slept(), slept());
+        block_on_outside(started_sleep());
+        let (first, second) = (started_sleep(), started_sleep());
         drop(home);
         other.block_on(first);
         block_on_outside(second);
         {
-            // As a blocking task does that continues after the end of its runtime.
+            // Simulate a `spawn_blocking` task that is still running after its runtime has shut down.
             let _inside = clock.handle.enter();
             block_on_outside(clock.sleep(ms(10)));
         }
@@ -299,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_is_not_built_on_a_runtime_without_a_timer() {
+    fn build_fails_if_the_runtime_has_no_time_driver() {
         let build = |tokio: &tokio::runtime::Runtime| {
             let runtime = TokioRuntime::new(tokio.handle().clone());
             Redlock::builder(runtime.clone()).node(MemoryBackend::new(runtime)).build()
@@ -311,14 +329,14 @@ mod tests {
     }
 
     #[test]
-    fn current_is_the_runtime_one_is_in() {
+    fn current_returns_the_runtime_of_the_caller() {
         let tokio = Builder::new_current_thread().enable_time().build().unwrap();
         let id = tokio.block_on(async { TokioRuntime::current().handle.id() });
         assert_eq!(id, tokio.handle().id());
     }
 
     #[test]
-    fn a_static_manager_needs_no_runtime_until_it_is_used() {
+    fn static_manager_built_outside_tokio_works_on_later_runtimes() {
         static REDLOCK: LazyLock<Redlock> = LazyLock::new(|| {
             let runtime = TokioRuntime::current();
             Redlock::builder(runtime.clone()).node(MemoryBackend::new(runtime)).build().unwrap()
@@ -327,7 +345,8 @@ mod tests {
         LazyLock::force(&REDLOCK);
         for paused in [false, true] {
             let tokio = Builder::new_current_thread().enable_time().start_paused(paused).build().unwrap();
-            // The last one is released on another thread, which a paused clock does not wait for.
+            // Each iteration uses its own lock name. The previous iteration's last lock is released on
+            // another thread, and a paused clock would not wait for that release.
             let name = format!("paused: {paused}");
             let lock = tokio.block_on(async {
                 let guard = REDLOCK.lock(&name, ttl).await.unwrap().keep_alive();

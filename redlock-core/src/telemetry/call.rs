@@ -1,38 +1,42 @@
-//! A call of the user's, from its first poll to its end.
+//! Telemetry for one lock, extend or unlock call, from its first poll until it returns or is cancelled. A
+//! `Call` runs the call's work inside a span, and then reports the outcome and the duration.
 
 use std::{future::Future, num::NonZeroU64};
 
 #[cfg(feature = "tracing")]
 use super::events;
-use super::{Telemetry, in_a_destructor, labels::Label, moment::Moment};
+use super::{Telemetry, ignore_panics, labels::Label, moment::Moment};
 use crate::{error::Error, resources::Resources, runtime::Runtime, token::Token};
 
-/// What was called.
+/// The kind of call, which determines the span's name and the metrics that count the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum CallKind {
     Lock,
-    /// By hand or by a keep-alive; also taking over a lock, which extends it.
+    /// An extension, whether manual or automatic. Taking over a lock with `from_parts` also counts, because
+    /// it extends the lock.
     Extend,
     Unlock,
 }
 
-/// A call of `lock`, `extend` or `unlock`. Dropped before its end, it was cancelled.
+/// Tracks one lock, extend or unlock call. If this value is dropped before the call has ended, it reports the
+/// call as cancelled.
 pub(crate) struct Call<'a> {
     telemetry: &'a Telemetry,
-    kind: Kind,
+    kind: CallKind,
     clock: &'a dyn Runtime,
     resources: &'a Resources,
     start: Moment,
     #[cfg(feature = "tracing")]
     span: events::Span,
+    /// Whether the call's outcome has been reported.
     ended: bool,
 }
 
 impl<'a> Call<'a> {
-    /// `token`: of the lock, if it is held already.
+    /// Starts timing a call, and creates its span. Pass the lock's `token` if the lock is already held.
     pub(crate) fn begin(
         telemetry: &'a Telemetry,
-        kind: Kind,
+        kind: CallKind,
         clock: &'a dyn Runtime,
         resources: &'a Resources,
         token: Option<&Token>,
@@ -49,12 +53,15 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Runs the work of the call in its span; `done` returns the outcome of a success. The work is made where
-    /// it runs: each future that it moves through would have room for it.
-    pub(crate) fn watch<T, F>(
+    /// Runs `work` inside the call's span, and reports the result. `to_outcome` converts a successful result
+    /// into the outcome to report.
+    ///
+    /// `work` is a closure so that its future is created in the place where it is awaited. If the future were
+    /// passed in by value, each wrapping future would reserve space for another copy of it.
+    pub(crate) fn instrument<T, F>(
         self,
         work: impl FnOnce() -> F,
-        done: impl FnOnce(&T) -> Outcome<'_>,
+        to_outcome: impl FnOnce(&T) -> Outcome<'_>,
     ) -> impl Future<Output = Result<T, Error>>
     where
         F: Future<Output = Result<T, Error>>,
@@ -64,50 +71,57 @@ impl<'a> Call<'a> {
         let work = async move {
             let mut call = self;
             #[cfg(feature = "tracing")]
-            events::begun(call.resources);
+            events::call_started(call.resources);
             let result = work().await;
-            call.end(result.as_ref().map_or_else(Outcome::Failed, done));
+            call.end(result.as_ref().map_or_else(Outcome::Failed, to_outcome));
             result
         };
         #[cfg(feature = "tracing")]
-        let work = events::inside(span, work);
+        let work = events::in_span(span, work);
         work
     }
 
+    /// Reports the call's outcome and duration.
     fn end(&mut self, outcome: Outcome<'_>) {
         self.ended = true;
-        let took = Moment::now(self.clock).since(self.start);
+        let elapsed = Moment::now(self.clock).since(self.start);
         #[cfg(feature = "tracing")]
-        events::ended(
+        events::call_ended(
             &self.span,
             outcome.label(),
             outcome.attempts(),
             outcome.holder(),
             outcome.fence(),
-            took,
+            elapsed,
         );
         #[cfg(feature = "metrics")]
-        self.telemetry.metrics.ended(self.kind, outcome.label(), took);
+        self.telemetry.metrics.call_ended(self.kind, outcome.label(), elapsed);
     }
 }
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            in_a_destructor(|| self.end(Outcome::Cancelled));
+            ignore_panics(|| self.end(Outcome::Cancelled));
         }
     }
 }
 
-/// How a call ended.
+/// The way in which a call ended, which becomes the `outcome` of its span and its metrics.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome<'a> {
-    Granted { attempts: u32, token: &'a Token, fence: Option<NonZeroU64> },
+    Granted {
+        attempts: u32,
+        token: &'a Token,
+        fence: Option<NonZeroU64>,
+    },
     Extended,
     Released,
     NotHeld,
+    /// The lock was unlocked before its `min_hold` had passed, so its keys stay until they expire.
     Kept,
     Failed(&'a Error),
+    /// The caller dropped the call's future before it completed.
     Cancelled,
 }
 
@@ -124,7 +138,8 @@ impl Outcome<'_> {
         if let Self::Granted { fence, .. } = self { *fence } else { None }
     }
 
-    /// Who holds the lock now, where that was not known before.
+    /// Returns the lock token of a newly acquired lock. Other calls know their token from the start, so their
+    /// spans already contain its prefix.
     fn holder(&self) -> Option<&Token> {
         match self {
             Self::Granted { token, .. } => Some(token),

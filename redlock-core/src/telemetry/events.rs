@@ -1,5 +1,7 @@
-//! Spans and events. Only the first digits of a token are logged, and names of resources only at the level
-//! debug.
+//! Emits the `tracing` spans and events, all with the target `redlock`.
+//!
+//! Each lock, extend or unlock call has a span, and changes in a node's state are logged as events. A lock
+//! token is never logged in full, only its prefix. Resource names are logged only at the debug level.
 
 use std::{
     future::{Future, poll_fn},
@@ -18,8 +20,8 @@ pub(super) use tracing::Span;
 use tracing::{debug, field, info, info_span, trace, warn};
 
 use super::{
-    Kind, Label, Verb,
-    health::{Transition, Watched},
+    CallKind, Label, Verb,
+    health::{NodeHealth, Transition},
     moment::Moment,
 };
 use crate::{
@@ -30,7 +32,14 @@ use crate::{
     token::Token,
 };
 
-pub(super) fn span(kind: Kind, manager: Option<&str>, resources: &Resources, token: Option<&Token>) -> Span {
+/// Creates the span for a call. The fields that start empty are filled in as the call's rounds and the call
+/// itself finish.
+pub(super) fn span(
+    kind: CallKind,
+    manager: Option<&str>,
+    resources: &Resources,
+    token: Option<&Token>,
+) -> Span {
     macro_rules! span {
         ($name:literal) => {
             info_span!(
@@ -52,9 +61,9 @@ pub(super) fn span(kind: Kind, manager: Option<&str>, resources: &Resources, tok
         };
     }
     let span = match kind {
-        Kind::Lock => span!("lock"),
-        Kind::Extend => span!("extend"),
-        Kind::Unlock => span!("unlock"),
+        CallKind::Lock => span!("lock"),
+        CallKind::Extend => span!("extend"),
+        CallKind::Unlock => span!("unlock"),
     };
     if let Some(token) = token {
         span.record("holder", token.prefix());
@@ -62,25 +71,30 @@ pub(super) fn span(kind: Kind, manager: Option<&str>, resources: &Resources, tok
     span
 }
 
-/// Polls and drops the work in the span. A guard across an await would leave the span entered for whoever is
-/// polled next.
-pub(super) async fn inside<F: Future>(span: Span, work: F) -> F::Output {
+/// Runs `work` inside `span`, by entering the span for each poll and when `work` is dropped.
+///
+/// Holding the span's guard across an await would be wrong: the span would stay entered while the thread
+/// polls other tasks.
+pub(super) async fn in_span<F: Future>(span: Span, work: F) -> F::Output {
     let mut work = pin!(Some(work));
-    let mut inside = Inside { span, work: work.as_mut() };
+    let mut in_span = InSpan { span, work: work.as_mut() };
     poll_fn(|cx| {
-        let _entered = inside.span.enter();
-        inside.work.as_mut().as_pin_mut().map_or(Poll::Pending, |work| work.poll(cx))
+        let _entered = in_span.span.enter();
+        in_span.work.as_mut().as_pin_mut().map_or(Poll::Pending, |work| work.poll(cx))
     })
     .await
 }
 
-/// As `tracing::Instrumented`, whose destructor panics where the subscriber's thread-locals are gone.
-struct Inside<'a, F> {
+/// A future paired with its span, so that the future's destructor also runs inside the span.
+///
+/// This type replaces `tracing::Instrumented`, whose destructor panics if the subscriber's thread-locals have
+/// already been destroyed at thread exit. This type catches that panic, and still drops the future.
+struct InSpan<'a, F> {
     span: Span,
     work: Pin<&'a mut Option<F>>,
 }
 
-impl<F> Drop for Inside<'_, F> {
+impl<F> Drop for InSpan<'_, F> {
     fn drop(&mut self) {
         let entered = catch_unwind(AssertUnwindSafe(|| self.span.enter()));
         self.work.set(None);
@@ -88,20 +102,24 @@ impl<F> Drop for Inside<'_, F> {
     }
 }
 
-/// In an event, since a field of a span has the level of its span.
-pub(super) fn begun(resources: &Resources) {
+/// Logs the start of a call, with the resource names.
+///
+/// The names go in a debug event rather than in the span, because a span's fields would expose them at the
+/// span's level, which is info.
+pub(super) fn call_started(resources: &Resources) {
     debug!(target: "redlock", names = %resources, "begin");
 }
 
-pub(super) fn ended(
+/// Records a call's result in its span, and logs the end of the call.
+pub(super) fn call_ended(
     span: &Span,
     outcome: &'static str,
     attempts: Option<u32>,
     token: Option<&Token>,
     fence: Option<NonZeroU64>,
-    took: Duration,
+    elapsed: Duration,
 ) {
-    let elapsed_ms = millis(took);
+    let elapsed_ms = millis(elapsed);
     if let Some(attempts) = attempts {
         span.record("attempts", attempts);
     }
@@ -117,9 +135,10 @@ pub(super) fn ended(
     debug!(target: "redlock", outcome, elapsed_ms, fence, "done");
 }
 
-pub(super) fn round(verb: Verb, token: &Token, outcome: &'static str, votes: &Tally) {
+/// Logs a round's outcome and vote counts, and records the counts in the current span.
+pub(super) fn round_decided(verb: Verb, token: &Token, outcome: &'static str, votes: &Tally) {
     let [yes, no, failed, rejected] =
-        [Vote::Yes, Vote::No, Vote::Failed, Vote::Rejected].map(|vote| votes.number(vote));
+        [Vote::Yes, Vote::No, Vote::Failed, Vote::Rejected].map(|vote| votes.count_of(vote));
     let pending = votes.missing();
     let span = Span::current();
     for (name, votes) in
@@ -131,60 +150,65 @@ pub(super) fn round(verb: Verb, token: &Token, outcome: &'static str, votes: &Ta
     debug!(target: "redlock", verb, holder, outcome, yes, no, failed, rejected, pending, "round");
 }
 
+/// Warns that a lock was lost. The resource names follow in a separate event at the debug level.
 pub(super) fn lost(manager: Option<&str>, resources: &Resources, token: &Token, reason: &'static str) {
-    let (holder, number) = (token.prefix(), resources.as_slice().len());
-    warn!(target: "redlock", manager, reason, resources = number, holder, "lock lost");
+    let (holder, resource_count) = (token.prefix(), resources.as_slice().len());
+    warn!(target: "redlock", manager, reason, resources = resource_count, holder, "lock lost");
     debug!(target: "redlock", names = %resources, holder, "what was lost");
 }
 
-pub(super) fn dropped(token: &Token) {
+pub(super) fn lock_dropped(token: &Token) {
     debug!(target: "redlock", holder = token.prefix(), "lock dropped: releasing it in the background");
 }
 
-pub(super) fn kept(token: &Token) {
+pub(super) fn lock_kept(token: &Token) {
     debug!(target: "redlock", holder = token.prefix(), "lock dropped: min_hold keeps it until it expires");
 }
 
-/// The nodes of a lock manager, and what was last reported of each.
+/// Logs the events about a lock manager's nodes, and remembers what it has logged to avoid repeating
+/// warnings.
 #[derive(Debug)]
-pub(super) struct Nodes {
+pub(super) struct NodeEvents {
     manager: Option<Arc<str>>,
-    nodes: Vec<NodeEvents>,
+    nodes: Vec<NodeLogState>,
 }
 
+/// One node's label, and what has already been logged about that node.
 #[derive(Debug)]
-struct NodeEvents {
+struct NodeLogState {
     label: Arc<str>,
-    /// Whether it is admitted to vote.
-    admission: Watched,
-    /// Whether it was reported that it shares its server.
-    shares_server: AtomicBool,
-    /// A bit for each risk that was reported.
-    risks: AtomicU8,
+    /// Tracks whether the node is allowed to vote. A node that may not vote counts as unhealthy here, which
+    /// gives these warnings the same rate limit as warnings about failed requests.
+    admission: NodeHealth,
+    /// Whether the warning that this node shares its server with another node has been logged.
+    warned_shared_server: AtomicBool,
+    /// A bit set of the kinds of `ServerRisk` that have already been logged for this node.
+    warned_risks: AtomicU8,
 }
 
-impl Nodes {
+impl NodeEvents {
     pub(super) fn new(manager: Option<&Arc<str>>, labels: &[Arc<str>]) -> Self {
-        let node = |label: &Arc<str>| NodeEvents {
+        let node = |label: &Arc<str>| NodeLogState {
             label: label.clone(),
-            admission: Watched::default(),
-            shares_server: AtomicBool::new(false),
-            risks: AtomicU8::new(0),
+            admission: NodeHealth::default(),
+            warned_shared_server: AtomicBool::new(false),
+            warned_risks: AtomicU8::new(0),
         };
         Self { manager: manager.cloned(), nodes: labels.iter().map(node).collect() }
     }
 
-    pub(super) fn answered(
+    /// Logs the outcome of one request: a reply at the trace level, or a failure at the debug level.
+    pub(super) fn request_finished(
         &self,
         node: usize,
         verb: Verb,
         outcome: &'static str,
-        took: Duration,
+        elapsed: Duration,
         error: Option<&BackendError>,
         token: &Token,
     ) {
         let node = &*self.nodes[node].label;
-        let (verb, holder, elapsed_ms) = (verb.label(), token.prefix(), millis(took));
+        let (verb, holder, elapsed_ms) = (verb.label(), token.prefix(), millis(elapsed));
         match error {
             None => trace!(target: "redlock", node, verb, holder, outcome, elapsed_ms, "reply"),
             Some(error) => debug!(
@@ -200,8 +224,9 @@ impl Nodes {
         }
     }
 
-    /// Reports that the node has become unhealthy, or has recovered. So many of them serve.
-    pub(super) fn health(
+    /// Logs that a node has become unhealthy or has recovered. `serving` is the number of nodes that are now
+    /// healthy.
+    pub(super) fn health_transition(
         &self,
         node: usize,
         transition: Transition,
@@ -211,7 +236,7 @@ impl Nodes {
         let (node, nodes) = (&*self.nodes[node].label, self.nodes.len());
         let manager = self.manager.as_deref();
         match transition {
-            Transition::Fails { kind, suppressed } => {
+            Transition::Unhealthy { kind, suppressed } => {
                 let error = error.map(|error| field::display(with_sources(error)));
                 warn!(
                     target: "redlock",
@@ -225,7 +250,7 @@ impl Nodes {
                     "node unhealthy"
                 );
             }
-            Transition::Serves { failed_for, suppressed } => {
+            Transition::Recovered { failed_for, suppressed } => {
                 let failed_for_ms = millis(failed_for);
                 info!(
                     target: "redlock",
@@ -241,15 +266,17 @@ impl Nodes {
         }
     }
 
+    /// Warns, once per node, that `node` leads to the same server as `other`.
     pub(super) fn shares_server(&self, node: usize, other: usize) {
         let (node, other) = (&self.nodes[node], &self.nodes[other]);
-        if !node.shares_server.swap(true, Ordering::Relaxed) {
+        if !node.warned_shared_server.swap(true, Ordering::Relaxed) {
             let (manager, node, same_server_as) = (self.manager.as_deref(), &*node.label, &*other.label);
             warn!(target: "redlock", manager, node, same_server_as, "node has no vote of its own");
         }
     }
 
-    pub(super) fn risk(&self, node: usize, risk: &ServerRisk) {
+    /// Warns about a risk on a node's server, unless this kind of risk has already been logged for the node.
+    pub(super) fn server_risk(&self, node: usize, risk: &ServerRisk) {
         let node = &self.nodes[node];
         let bit = 1
             << match risk {
@@ -258,30 +285,31 @@ impl Nodes {
                 ServerRisk::WasPromoted => 2,
                 ServerRisk::ForgetsAtRestart => 3,
             };
-        if node.risks.fetch_or(bit, Ordering::Relaxed) & bit == 0 {
+        if node.warned_risks.fetch_or(bit, Ordering::Relaxed) & bit == 0 {
             let (manager, node) = (self.manager.as_deref(), &*node.label);
             warn!(target: "redlock", manager, node, %risk, "server endangers locks");
         }
     }
 
-    /// Reports that a node that grants has no vote, or votes again.
-    pub(super) fn admitted(&self, node: usize, now: Moment, why_not: Option<&BackendError>) {
-        let NodeEvents { label, admission, .. } = &self.nodes[node];
-        let seen = admission.seen(now, why_not.map(BackendError::kind));
-        let Some(transition) = seen.transition else { return };
+    /// Logs when a node loses its right to vote because of `error`, or regains that right. The warnings are
+    /// rate-limited.
+    pub(super) fn admission_checked(&self, node: usize, now: Moment, error: Option<&BackendError>) {
+        let NodeLogState { label, admission, .. } = &self.nodes[node];
+        let update = admission.record(now, error.map(BackendError::kind));
+        let Some(transition) = update.transition else { return };
         let (manager, node) = (self.manager.as_deref(), &**label);
         match transition {
-            Transition::Fails { suppressed, .. } => {
-                let error = why_not.map(|error| field::display(with_sources(error)));
+            Transition::Unhealthy { suppressed, .. } => {
+                let error = error.map(|error| field::display(with_sources(error)));
                 warn!(target: "redlock", manager, node, error, suppressed, "node has no vote");
             }
-            Transition::Serves { suppressed, .. } => {
+            Transition::Recovered { suppressed, .. } => {
                 info!(target: "redlock", manager, node, suppressed, "node votes again");
             }
         }
     }
 
-    pub(super) fn not_annotated(&self, node: usize, token: &Token, error: &BackendError) {
+    pub(super) fn note_not_stored(&self, node: usize, token: &Token, error: &BackendError) {
         let (node, holder) = (&*self.nodes[node].label, token.prefix());
         debug!(target: "redlock", node, holder, error = %with_sources(error), "note not stored");
     }

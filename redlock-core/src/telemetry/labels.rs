@@ -1,16 +1,17 @@
-//! What the fields of events and the labels of metrics say.
+//! The fixed words that appear in event fields and metric labels, such as `acquire` or `no_quorum`. Events
+//! and metrics both take these words from the `Label` trait, so they use the same word for the same thing.
 
 use crate::{
     backend::BackendErrorKind,
     error::{Error, reply::NodeOutcome},
 };
 
-/// A value that is a label: one of a few words.
+/// A value that telemetry reports as one of a small, fixed set of words.
 pub(crate) trait Label {
     fn label(&self) -> &'static str;
 }
 
-/// What a node, or a round of nodes, is asked.
+/// The kind of request that is sent to a node, or to all nodes in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verb {
     Acquire,
@@ -34,12 +35,13 @@ impl Label for Verb {
     }
 }
 
-/// Why a lock was lost.
+/// The reason why a held lock was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// Its validity ran out before it was released.
+    /// The lock's validity ran out before the lock was released.
     Expired,
-    /// While it should have been valid, the nodes said that its keys are gone.
+    /// The nodes reported that they no longer hold the lock's keys, although the lock should still have been
+    /// valid.
     Gone,
 }
 

@@ -1,7 +1,9 @@
-//! Counters, gauges and histograms. Labels are few and bounded: no names of resources.
+//! Records counters, gauges and histograms through the `metrics` crate. Every label has a small, fixed set of
+//! values, so resource names are never used as labels.
 //!
-//! A manager has the keys of its metrics, but no handles of them. A handle belongs to one recorder, while
-//! keys also reach a recorder that is installed later, and a metric that an exporter has removed as idle.
+//! A lock manager caches each metric's key, and looks up the handle at every update. A cached handle would be
+//! tied to one recorder, so its updates would be lost if a recorder is installed later, or if an exporter
+//! removes the metric as idle.
 
 use std::{
     sync::{
@@ -14,14 +16,14 @@ use std::{
 use metrics::{Key, SharedString, Unit, describe_counter, describe_gauge, describe_histogram};
 
 use self::{
-    keys::{Family, change, observe},
-    series::{Part, Series, Shows},
+    keys::{Family, add_to_gauge, record_duration},
+    shared_gauge::{Contribution, GaugeKind, SharedGauge},
 };
-use super::{Kind, Label, Loss, Verb, in_a_destructor};
+use super::{CallKind, Label, Loss, Verb, ignore_panics};
 use crate::runtime::Runtime;
 
 mod keys;
-mod series;
+mod shared_gauge;
 
 /// The metrics of one lock manager.
 #[derive(Debug)]
@@ -34,8 +36,8 @@ pub(super) struct Metrics {
     unlocks: Family,
     lost: Family,
     hold_duration: Key,
-    held: Arc<Series>,
-    nodes: Vec<NodeSeries>,
+    held: Arc<SharedGauge>,
+    nodes: Vec<NodeMetrics>,
 }
 
 impl Metrics {
@@ -55,43 +57,50 @@ impl Metrics {
             unlocks: by_outcome(UNLOCKS, &UNLOCK_OUTCOMES),
             lost: Family::new(LOST, "reason", &[Loss::Expired, Loss::Gone].map(|loss| loss.label()), &labels),
             hold_duration: key(HOLD_DURATION),
-            held: Series::shared(Shows::Held { oldest: key(OLDEST_LOCK), number: key(LOCKS_HELD) }),
-            nodes: nodes.iter().map(|node| NodeSeries::new(node, &labels)).collect(),
+            held: SharedGauge::get_or_create(GaugeKind::Held {
+                oldest: key(OLDEST_LOCK),
+                count: key(LOCKS_HELD),
+            }),
+            nodes: nodes.iter().map(|node| NodeMetrics::new(node, &labels)).collect(),
         }
     }
 
-    /// Describes all of them, and shows them at zero: an alert on the increase of a counter would miss the
-    /// first one of a new series.
-    pub(super) fn built(&self) {
+    /// Describes all metrics to the recorder, and publishes the initial values of the counters and gauges.
+    ///
+    /// Counters must appear at zero, because an alert on a counter's increase would miss the first increment
+    /// of a series that did not exist before.
+    pub(super) fn manager_built(&self) {
         describe();
         for family in
             [&self.locks, &self.rounds, &self.fence_raises, &self.extensions, &self.unlocks, &self.lost]
         {
-            family.show_zero();
+            family.publish_zeros();
         }
-        self.held.show();
-        self.nodes.iter().for_each(NodeSeries::built);
+        self.held.publish();
+        self.nodes.iter().for_each(NodeMetrics::manager_built);
     }
 
-    pub(super) fn ended(&self, kind: Kind, outcome: &'static str, took: Duration) {
+    /// Counts a finished call by its outcome. For a lock call, this method also records the duration.
+    pub(super) fn call_ended(&self, kind: CallKind, outcome: &'static str, elapsed: Duration) {
         match kind {
-            Kind::Lock => {
+            CallKind::Lock => {
                 self.locks.count(outcome);
-                observe(&self.lock_duration.key(outcome), took);
+                record_duration(&self.lock_duration.key(outcome), elapsed);
             }
-            Kind::Extend => self.extensions.count(outcome),
-            Kind::Unlock => self.unlocked(outcome),
+            CallKind::Extend => self.extensions.count(outcome),
+            CallKind::Unlock => self.unlocked(outcome),
         }
     }
 
-    /// Only rounds for a lock: extending and unlocking are one round each.
-    pub(super) fn round(&self, verb: Verb, outcome: &'static str) {
+    /// Counts a round if it was an attempt to acquire a lock. Extend and unlock calls have one round each, so
+    /// the counters for those calls already cover their rounds.
+    pub(super) fn round_decided(&self, verb: Verb, outcome: &'static str) {
         if verb == Verb::Acquire {
             self.rounds.count(outcome);
         }
     }
 
-    pub(super) fn raised(&self, outcome: &'static str) {
+    pub(super) fn counters_raised(&self, outcome: &'static str) {
         self.fence_raises.count(outcome);
     }
 
@@ -103,25 +112,28 @@ impl Metrics {
         self.lost.count(loss.label());
     }
 
-    pub(super) fn held(&self, duration: Duration) {
-        observe(&self.hold_duration, duration);
+    pub(super) fn record_hold_duration(&self, duration: Duration) {
+        record_duration(&self.hold_duration, duration);
     }
 
-    /// A lock is held from now on.
-    pub(super) fn hold(&self, clock: &dyn Runtime) -> Hold {
+    /// Adds a newly acquired lock to the gauges of held locks, until the returned guard is ended or dropped.
+    pub(super) fn track_held_lock(&self, clock: &dyn Runtime) -> HeldLock {
         let since = u64::try_from(clock.unix_time().as_micros()).unwrap_or(u64::MAX);
-        Hold(Part::of(self.held.clone(), since))
+        HeldLock(Contribution::with_value(self.held.clone(), since))
     }
 
-    pub(super) fn answered(&self, node: usize, verb: Verb, outcome: &'static str, took: Duration) {
+    pub(super) fn request_finished(&self, node: usize, verb: Verb, outcome: &'static str, elapsed: Duration) {
         let node = &self.nodes[node];
         node.requests[verb as usize].count(outcome);
-        observe(&node.request_duration, took);
+        record_duration(&node.request_duration, elapsed);
     }
 
-    /// The node has begun to fail, or to serve; `serves` reads which.
-    pub(super) fn turned(&self, node: usize, serves: impl Fn() -> bool) {
-        self.nodes[node].health.set(|| serves().into());
+    /// Updates a node's health gauge.
+    ///
+    /// `is_healthy` is a closure so that the health is read under the gauge's mutex. Otherwise, a slower
+    /// thread could overwrite a newer value with a stale one.
+    pub(super) fn health_changed(&self, node: usize, is_healthy: impl Fn() -> bool) {
+        self.nodes[node].health.set(|| is_healthy().into());
     }
 
     pub(super) fn pending_releases(&self, node: usize, before: usize, after: usize) {
@@ -129,76 +141,81 @@ impl Metrics {
     }
 }
 
-/// A lock that is held, as long as this lives.
+/// A guard that keeps one lock counted in the gauges of held locks until the guard is ended or dropped.
 #[derive(Debug)]
-pub(super) struct Hold(Part);
+pub(super) struct HeldLock(Contribution);
 
-impl Hold {
-    /// It is held no longer. Only the first time changes anything.
+impl HeldLock {
+    /// Removes the lock from the gauges. Further calls have no effect.
     pub(super) fn end(&self) {
         self.0.remove();
     }
 }
 
+/// The metrics of one node, which all carry the `node` label.
 #[derive(Debug)]
-struct NodeSeries {
-    /// By verb.
+struct NodeMetrics {
+    /// The request counters for each verb, indexed by `verb as usize`.
     requests: [Family; VERBS.len()],
     request_duration: Key,
     pending: PendingReleases,
-    health: Part,
+    health: Contribution,
 }
 
-impl NodeSeries {
+impl NodeMetrics {
     fn new(node: &Arc<str>, labels: &[metrics::Label]) -> Self {
-        let mut own = vec![metrics::Label::new("node", SharedString::from(node.clone()))];
-        own.extend_from_slice(labels);
-        let key = |name| Key::from_parts(name, own.clone());
+        let mut node_labels = vec![metrics::Label::new("node", SharedString::from(node.clone()))];
+        node_labels.extend_from_slice(labels);
+        let key = |name| Key::from_parts(name, node_labels.clone());
         let requests = VERBS.map(|verb| {
-            let mut of_verb = own.clone();
-            of_verb.insert(1, metrics::Label::from_static_parts("verb", verb.label()));
-            let answers =
+            let mut verb_labels = node_labels.clone();
+            verb_labels.insert(1, metrics::Label::from_static_parts("verb", verb.label()));
+            let replies =
                 if verb == Verb::Release { ["removed", "not_held"] } else { ["granted", "refused"] };
-            let outcomes = [&answers[..], &["indeterminate", "transient", "rejected"]].concat();
-            Family::new(REQUESTS, "outcome", &outcomes, &of_verb)
+            let outcomes = [&replies[..], &["indeterminate", "transient", "rejected"]].concat();
+            Family::new(REQUESTS, "outcome", &outcomes, &verb_labels)
         });
         Self {
             requests,
             request_duration: key(REQUEST_DURATION),
-            pending: PendingReleases { key: key(PENDING_RELEASES), number: AtomicI64::new(0) },
-            health: Part::new(Series::shared(Shows::Healthy(key(NODE_HEALTHY)))),
+            pending: PendingReleases { key: key(PENDING_RELEASES), count: AtomicI64::new(0) },
+            health: Contribution::new(SharedGauge::get_or_create(GaugeKind::Healthy(key(NODE_HEALTHY)))),
         }
     }
 
-    /// A node is taken to serve until it fails.
-    fn built(&self) {
-        self.requests.iter().for_each(Family::show_zero);
-        change(&self.pending.key, 0.0);
+    /// Publishes the node's initial values. A node counts as healthy until a request to it fails.
+    fn manager_built(&self) {
+        self.requests.iter().for_each(Family::publish_zeros);
+        add_to_gauge(&self.pending.key, 0.0);
         self.health.set(|| true.into());
     }
 }
 
-/// A node's part of the gauge. It changes by differences, since two lock managers of one process may have the
-/// same nodes.
+/// One node's contribution to the gauge of pending releases.
+///
+/// Two lock managers in a process can have the same labels, and so share the gauge. Each manager therefore
+/// adds or subtracts its own changes instead of setting the gauge's value.
 #[derive(Debug)]
 struct PendingReleases {
     key: Key,
-    number: AtomicI64,
+    /// The amount that this node currently contributes to the gauge.
+    count: AtomicI64,
 }
 
 impl PendingReleases {
-    fn add(&self, more: i64) {
-        if more != 0 {
-            self.number.fetch_add(more, Ordering::Relaxed);
-            change(&self.key, more as f64);
+    fn add(&self, delta: i64) {
+        if delta != 0 {
+            self.count.fetch_add(delta, Ordering::Relaxed);
+            add_to_gauge(&self.key, delta as f64);
         }
     }
 }
 
 impl Drop for PendingReleases {
-    /// Pending releases end with their runtime.
+    /// Subtracts any releases that are still counted. Releases stop being retried when their async runtime
+    /// shuts down, so they would otherwise stay in the gauge forever.
     fn drop(&mut self) {
-        in_a_destructor(|| self.add(-self.number.load(Ordering::Relaxed)));
+        ignore_panics(|| self.add(-self.count.load(Ordering::Relaxed)));
     }
 }
 
@@ -219,7 +236,8 @@ fn describe() {
     describe_gauge!(PENDING_RELEASES, "Releases that a server has not confirmed and that are being retried");
 }
 
-/// In the order of their numbers.
+/// All verbs, which must be in declaration order because `NodeMetrics::requests` is indexed by
+/// `verb as usize`.
 const VERBS: [Verb; 6] =
     [Verb::Acquire, Verb::Extend, Verb::Raise, Verb::Replace, Verb::Release, Verb::Shorten];
 const LOCK_OUTCOMES: [&str; 6] = ["granted", "contended", "no_quorum", "rejected", "invalid", "cancelled"];

@@ -1,10 +1,11 @@
-//! The clock, for telemetry only: without telemetry nobody reads it.
+//! Timestamps that are needed only for telemetry. If both the `tracing` and `metrics` features are disabled,
+//! taking a timestamp does not read the clock, so callers can time their work unconditionally.
 
 use std::time::{Duration, Instant};
 
 use crate::runtime::Runtime;
 
-/// `None` without telemetry.
+/// A point in time, or `None` if both telemetry features are disabled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment(pub(super) Option<Instant>);
 
@@ -13,6 +14,7 @@ impl Moment {
         Self(cfg!(any(feature = "tracing", feature = "metrics")).then(|| clock.now()))
     }
 
+    /// Returns the time that passed between `earlier` and `self`, or zero if telemetry is disabled.
     pub(super) fn since(self, earlier: Self) -> Duration {
         let since = |(now, earlier): (Instant, Instant)| now.saturating_duration_since(earlier);
         self.0.zip(earlier.0).map_or(Duration::ZERO, since)

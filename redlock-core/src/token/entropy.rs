@@ -1,4 +1,8 @@
-//! The source of the random bits of tokens and delays.
+//! Supplies the random bytes for lock tokens and for jitter.
+//!
+//! The bytes come from the operating system, unless the user has given the builder a custom source, for
+//! example to make a simulation reproducible. [`EntropyRng`] adapts either source to the traits of the `rand`
+//! crate.
 
 use std::{
     convert::Infallible,
@@ -7,58 +11,62 @@ use std::{
 
 use rand::{TryRng, rngs::SysRng};
 
-/// A source of random bytes that many tasks share. It keeps `rand` out of the public API.
+/// A source of random bytes that many tasks can share. A custom source is a plain closure, so that the `rand`
+/// crate is not part of the public API.
 pub(crate) enum Entropy {
-    /// The operating system's, without a lock: a thread that draws would make all others wait for its system
-    /// call.
+    /// The operating system's generator. It has no mutex, because a mutex would make all threads wait for
+    /// each other's system calls.
     System(fn(&mut [u8])),
-    Own(Mutex<Box<Fill>>),
+    /// A generator that the user has supplied.
+    Custom(Mutex<Box<Fill>>),
 }
 
-/// Fills a slice with random bytes.
+/// A function that fills a slice with random bytes.
 type Fill = dyn FnMut(&mut [u8]) + Send;
 
 impl Entropy {
     pub(crate) fn new(fill: impl FnMut(&mut [u8]) + Send + 'static) -> Self {
-        Self::Own(Mutex::new(Box::new(fill)))
+        Self::Custom(Mutex::new(Box::new(fill)))
     }
 
-    /// The operating system's, once it has shown that it works: from then on it does not fail.
+    /// Returns the operating system's generator, after reading one byte to check that it works. A generator
+    /// that has worked once is not expected to fail later.
     ///
     /// # Errors
     ///
-    /// The error of the system.
-    pub(crate) fn of_system() -> Result<Self, String> {
+    /// Returns the operating system's error message if the check fails.
+    pub(crate) fn system() -> Result<Self, String> {
         SysRng.try_fill_bytes(&mut [0]).map_err(|error| error.to_string())?;
         Ok(Self::System(fill_from_system))
     }
 
-    /// What is drawn in one call comes from the source in one piece.
-    pub(crate) fn draw<T>(&self, draw: impl FnOnce(&mut Draw<'_>) -> T) -> T {
+    /// Calls `f` with a generator that reads from this source. A custom source stays locked during the call,
+    /// so `f` receives consecutive bytes even if other tasks use the source too.
+    pub(crate) fn with_rng<T>(&self, f: impl FnOnce(&mut EntropyRng<'_>) -> T) -> T {
         match self {
-            Self::System(fill) => draw(&mut Draw::System(*fill)),
-            Self::Own(fill) => {
-                draw(&mut Draw::Own(&mut **fill.lock().unwrap_or_else(PoisonError::into_inner)))
+            Self::System(fill) => f(&mut EntropyRng::System(*fill)),
+            Self::Custom(fill) => {
+                f(&mut EntropyRng::Custom(&mut **fill.lock().unwrap_or_else(PoisonError::into_inner)))
             }
         }
     }
 }
 
-/// A generator of `rand` over the source.
-pub(crate) enum Draw<'a> {
+/// A borrowed [`Entropy`] source that implements the generator traits of the `rand` crate.
+pub(crate) enum EntropyRng<'a> {
     System(fn(&mut [u8])),
-    Own(&'a mut Fill),
+    Custom(&'a mut Fill),
 }
 
-impl Draw<'_> {
+impl EntropyRng<'_> {
     pub(crate) fn fill(&mut self, bytes: &mut [u8]) {
         match self {
             Self::System(fill) => fill(bytes),
-            Self::Own(fill) => fill(bytes),
+            Self::Custom(fill) => fill(bytes),
         }
     }
 
-    pub(crate) fn is_of_system(&self) -> bool {
+    pub(crate) fn is_system(&self) -> bool {
         matches!(self, Self::System(_))
     }
 
@@ -69,7 +77,7 @@ impl Draw<'_> {
     }
 }
 
-impl TryRng for Draw<'_> {
+impl TryRng for EntropyRng<'_> {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {
@@ -99,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_is_drawn_comes_from_the_source() {
+    fn custom_source_supplies_all_random_values() {
         let mut next = 0;
         let entropy = Entropy::new(move |bytes| {
             for byte in bytes {
@@ -107,21 +115,21 @@ mod tests {
                 *byte = next;
             }
         });
-        entropy.draw(|draw| {
-            assert_eq!(draw.try_next_u32(), Ok(0x0403_0201));
-            assert_eq!(draw.try_next_u64(), Ok(0x0c0b_0a09_0807_0605));
+        entropy.with_rng(|rng| {
+            assert_eq!(rng.try_next_u32(), Ok(0x0403_0201));
+            assert_eq!(rng.try_next_u64(), Ok(0x0c0b_0a09_0807_0605));
             let mut bytes = [0; 3];
-            draw.fill(&mut bytes);
+            rng.fill(&mut bytes);
             assert_eq!(bytes, [13, 14, 15]);
         });
         let entropy = Entropy::new(|bytes| bytes.fill(0xff));
-        assert!(entropy.draw(|draw| draw.random_range(0..=9_u8)) == 9);
+        assert!(entropy.with_rng(|rng| rng.random_range(0..=9_u8)) == 9);
     }
 
     #[test]
-    fn two_draws_from_the_system_differ() {
-        let entropy = Entropy::of_system().unwrap();
-        let draw = || entropy.draw(|draw| draw.bytes::<16>());
+    fn system_source_returns_different_bytes_each_time() {
+        let entropy = Entropy::system().unwrap();
+        let draw = || entropy.with_rng(|rng| rng.bytes::<16>());
         assert_ne!(draw(), draw());
     }
 }

@@ -1,203 +1,257 @@
-//! What follows a lost round of a call: its delays, and the time that it has for them and for its rounds.
-//! There is no async. The time is an argument, and so is `draw`, a random time up to the one that it gets.
+//! Tracks the retries and the deadline of one call, and decides what the call does after a failed attempt.
+//!
+//! This module only makes decisions, and the parent module does the waiting. The current time and the source
+//! of random delays are passed in as arguments, so the logic can be tested without an async runtime.
 
 use std::time::{Duration, Instant};
 
 use crate::{
-    error::LostRound,
-    queue::{GRACE, View},
+    error::FailedRound,
+    queue::{GRACE, Position},
     round::Bounds,
     rules::{
         backoff::Holder,
         drift::MAX_TTL,
-        quorum::LossReason,
-        retry::{Delays, MIN_DELAY, RetryPolicy, USUAL_DELAY, USUAL_JITTER},
+        quorum::FailureReason,
+        retry::{DEFAULT_DELAY, DEFAULT_JITTER, Delays, MIN_DELAY, RetryPolicy},
     },
     settings::MIN_TIMEOUT,
     waiting::split_vote::SplitVotes,
 };
 
-/// The attempts of one call. Each delay that passes uses up a retry, whether a round follows or the call goes
-/// on waiting for its turn. A round within a delay uses up none.
+/// The retry state of one call.
+///
+/// The retry count limits delays rather than attempts. Each retry delay that passes uses up one retry, even
+/// if the call spends it waiting in the queue and sends nothing. An attempt made before the delay ends, for
+/// example after a release notification, does not use up a retry.
 pub(crate) struct Attempts<'a> {
     retry: &'a RetryPolicy,
-    /// For how long a node may take to reply.
+    /// How long each node may take to reply.
     pub(crate) node_timeout: Duration,
-    /// When the call has to end, if it is bounded.
-    pub(crate) give_up: Option<Instant>,
-    /// How many rounds have begun.
+    /// The time by which the call must return, if it has an acquire timeout.
+    pub(crate) deadline: Option<Instant>,
+    /// The number of attempts that the call has started.
     pub(crate) made: u32,
     pub(crate) delays: Delays<'a>,
-    /// The end of the present delay.
-    pub(crate) due: Instant,
-    /// The longest delay so far. When nobody in the line has tried for that time, the call does.
-    pub(crate) pace: Duration,
-    /// The most time that is reserved for the last round.
-    reserve: Duration,
-    past: Past,
+    /// The time at which the current retry delay ends.
+    pub(crate) delay_end: Instant,
+    /// The longest retry delay so far. If no call in the wait queue makes an attempt for about this long,
+    /// this call makes an attempt out of turn.
+    pub(crate) longest_delay: Duration,
+    /// The upper limit on the time that is set aside before the deadline for the last attempt.
+    max_reserve: Duration,
+    history: History,
 }
 
-/// What the rounds so far have shown.
+/// What the call has learned from its earlier attempts.
 #[derive(Default)]
-struct Past {
-    /// The longest one that did not end with a timeout.
-    longest: Option<Duration>,
+struct History {
+    /// The duration of the slowest attempt that did not time out.
+    slowest_attempt: Option<Duration>,
     split_votes: SplitVotes,
-    /// The last one that shows why there is no lock. Silence does not if the round was cut short, nor does a
-    /// round that breaks a tie, as it waits for no silent node.
-    shown: Option<LostRound>,
+    /// The latest failed attempt that is informative enough to be reported as the call's error.
+    ///
+    /// Two kinds of attempt are left out, because they could blame nodes that are merely slow: an attempt
+    /// that missed its quorum after the deadline shortened its timeout, and a retry after a split vote, which
+    /// does not wait for unresponsive nodes. Such a retry is kept only if it finds a holder.
+    informative_failure: Option<FailedRound>,
 }
 
-/// What follows a lost round.
+/// What a call does after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Another one at once. Nobody has polled this one until its time was up.
+    /// Retry immediately. The attempt timed out only because its future was not polled in time.
     Now,
-    /// Another one as soon as the names may be free, and at the end of the delay in any case.
+    /// Retry when a release notification arrives, or at the end of the retry delay at the latest.
     WhenFree(Holder),
-    /// No retry delay is left, but the vote was split. Another round follows after a random delay of up to
-    /// this time.
+    /// The call has no retries left, but the vote was split, so the lock may have no holder. Retry after a
+    /// random delay of up to this duration.
     RetrySplitVote(Duration),
+    /// Give up and return an error.
     Never,
 }
 
-/// What a call does that waits for its next attempt.
+/// Whether a call that is between two attempts has to keep waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pause {
-    Ask,
-    /// It waits until then, or for its turn; the first in line also for a report of the nodes.
+    /// Stop waiting and make an attempt.
+    AttemptNow,
+    /// Wait until this time, or until the call gets its turn. The first call in the queue also stops waiting
+    /// when a release notification arrives.
     Wait(Instant),
 }
 
 impl<'a> Attempts<'a> {
     pub(crate) fn new(now: Instant, retry: &'a RetryPolicy, node_timeout: Duration) -> Self {
-        // The first round needs some time in any case.
-        let wait = retry.acquire_timeout.map(|wait| wait.max(MIN_TIMEOUT));
-        let reserve = wait.map_or(node_timeout, |wait| node_timeout.min((wait / 4).max(MIN_TIMEOUT)));
-        let (give_up, past) = (wait.and_then(|wait| now.checked_add(wait)), Past::default());
+        // Raise a very short acquire timeout, so that the first attempt has time to finish.
+        let acquire_timeout = retry.acquire_timeout.map(|timeout| timeout.max(MIN_TIMEOUT));
+        let max_reserve =
+            acquire_timeout.map_or(node_timeout, |timeout| node_timeout.min((timeout / 4).max(MIN_TIMEOUT)));
+        let (deadline, history) =
+            (acquire_timeout.and_then(|timeout| now.checked_add(timeout)), History::default());
         let delays = Delays::new(retry);
-        Self { retry, node_timeout, give_up, made: 0, delays, due: now, pace: Duration::ZERO, reserve, past }
+        Self {
+            retry,
+            node_timeout,
+            deadline,
+            made: 0,
+            delays,
+            delay_end: now,
+            longest_delay: Duration::ZERO,
+            max_reserve,
+            history,
+        }
     }
 
-    /// The time of a round that begins now. The first one has some even if its turn came late, as only the
-    /// nodes can say why there is no lock.
+    /// Counts an attempt that starts at `now`, and returns its time limits.
+    ///
+    /// The first attempt gets up to [`MIN_TIMEOUT`] even if the call has spent all of its time in the queue,
+    /// because only replies from the nodes can explain why the lock is unavailable.
     pub(crate) fn begin(&mut self, now: Instant) -> Bounds {
-        let least = if self.made == 0 { MIN_TIMEOUT } else { Duration::ZERO };
+        let min_timeout = if self.made == 0 { MIN_TIMEOUT } else { Duration::ZERO };
         self.made = self.made.saturating_add(1);
-        let latest = |give_up: Instant| give_up.checked_sub(self.last_round() + MIN_DELAY).unwrap_or(now);
-        let no_delay_from = if self.delays.are_over() { Some(now) } else { self.give_up.map(latest) };
-        // A round that breaks a tie is never the last: the one before has waited for the silent nodes.
-        let after_split_vote = self.past.split_votes.is_resolving();
-        let last_from = no_delay_from.filter(|_| !after_split_vote).map(|from| from.max(self.due));
+        let last_delay_start =
+            |deadline: Instant| deadline.checked_sub(self.last_attempt_reserve() + MIN_DELAY).unwrap_or(now);
+        let no_delay_from =
+            if self.delays.is_exhausted() { Some(now) } else { self.deadline.map(last_delay_start) };
+        // The last attempt waits for unresponsive nodes, so that its error is complete. A retry after a split
+        // vote is not treated as the last attempt, because an earlier attempt has already waited for those
+        // nodes.
+        let after_split_vote = self.history.split_votes.is_resolving();
+        let last_from = no_delay_from.filter(|_| !after_split_vote).map(|from| from.max(self.delay_end));
         let last_from = if self.retry.allows_attempt_after(self.made) { last_from } else { Some(now) };
         Bounds {
-            timeout: self.left(now).max(least).min(self.node_timeout),
-            give_up: self.give_up,
-            last_from,
+            timeout: self.time_left(now).max(min_timeout).min(self.node_timeout),
+            deadline: self.deadline,
+            last_attempt_from: last_from,
             after_split_vote,
         }
     }
 
-    /// What follows a round that began at `begun`, and is lost at `now`.
-    pub(crate) fn after(&mut self, lost: &LostRound, begun: Instant, now: Instant, draw: Draw<'_>) -> Next {
+    /// Records an attempt that started at `begun` and failed at `now`, and decides whether and when to retry.
+    pub(crate) fn after_failure(
+        &mut self,
+        failed: &FailedRound,
+        begun: Instant,
+        now: Instant,
+        random_delay: RandomDelay<'_>,
+    ) -> Next {
         let may_retry = self.retry.allows_attempt_after(self.made);
-        if may_retry && lost.was_left && !self.left(now).is_zero() {
+        if may_retry && failed.was_abandoned && !self.time_left(now).is_zero() {
             return Next::Now;
         }
-        if lost.is_certain {
-            self.learn(now - begun);
+        if failed.is_certain {
+            self.record_duration(now - begun);
         }
-        let was_cut = lost.reason == LossReason::NoQuorum && self.left(begun) < self.node_timeout;
-        let holder = self.past.split_votes.record(lost, begun, now, self.node_timeout);
-        let names_new_holder = lost.reason == LossReason::Refused && holder == Holder::Somebody;
-        if !was_cut && (!self.past.split_votes.is_resolving() || names_new_holder) {
-            self.past.shown = Some(lost.clone());
+        let was_cut_short =
+            failed.reason == FailureReason::NoQuorum && self.time_left(begun) < self.node_timeout;
+        let holder = self.history.split_votes.record(failed, begun, now, self.node_timeout);
+        let names_new_holder = failed.reason == FailureReason::Refused && holder == Holder::Somebody;
+        if !was_cut_short && (!self.history.split_votes.is_resolving() || names_new_holder) {
+            self.history.informative_failure = Some(failed.clone());
         }
         if !may_retry {
             Next::Never
-        } else if lost.reason != LossReason::Rejected && self.has_delay(now, draw) {
+        } else if failed.reason != FailureReason::Rejected && self.has_delay(now, random_delay) {
             Next::WhenFree(holder)
         } else {
-            let round_trip = lost.last_vote.unwrap_or(now).saturating_duration_since(begun);
-            self.past
+            let round_trip = failed.last_vote.unwrap_or(now).saturating_duration_since(begun);
+            self.history
                 .split_votes
                 .next_retry(round_trip, self.node_timeout)
                 .map_or(Next::Never, Next::RetrySplitVote)
         }
     }
 
-    /// Uses another call's refusal as the result, unless an attempt of this call has already shown why it failed.
-    pub(crate) fn adopt_refusal(&mut self, refusal: LostRound) {
-        if self.past.shown.is_none() {
-            self.past.shown = Some(refusal);
-            self.past.split_votes.record_holder();
+    /// Uses the refusal that another call in the queue received as this call's error, unless this call
+    /// already has an informative failure of its own.
+    pub(crate) fn adopt_refusal(&mut self, refusal: FailedRound) {
+        if self.history.informative_failure.is_none() {
+            self.history.informative_failure = Some(refusal);
+            self.history.split_votes.record_holder();
         }
     }
 
-    /// Returns whether any round has found a client that holds the lock.
+    /// Returns whether any attempt has found a client that holds the lock.
     pub(crate) fn found_holder(&self) -> bool {
-        self.past.split_votes.found_holder()
+        self.history.split_votes.found_holder()
     }
 
-    /// Decides by what the call sees of its line. One that is behind others when no delay is left asks once.
-    pub(crate) fn pause(&mut self, view: View, now: Instant, draw: Draw<'_>) -> Pause {
-        match view {
-            View::First if now < self.due => Pause::Wait(self.due),
-            View::First | View::Turn => Pause::Ask,
-            View::Behind(until) => {
-                if !self.has_delay(now, draw) {
-                    return Pause::Ask;
+    /// Decides from the call's position in the wait queue whether it keeps waiting. A call that runs out of
+    /// retries while it is behind other calls stops waiting, so that it can make a final attempt.
+    pub(crate) fn pause(&mut self, position: Position, now: Instant, random_delay: RandomDelay<'_>) -> Pause {
+        match position {
+            Position::First if now < self.delay_end => Pause::Wait(self.delay_end),
+            Position::First | Position::Turn => Pause::AttemptNow,
+            Position::Behind(until) => {
+                if !self.has_delay(now, random_delay) {
+                    return Pause::AttemptNow;
                 }
-                // A call without a last retry need not wake for each, but those ahead may go without a word.
-                let is_endless = self.give_up.is_none() && self.delays.are_endless();
-                Pause::Wait(until.min(if is_endless { self.due.max(now + GRACE) } else { self.due }))
+                // A call that retries forever has no retries to count, so it need not wake after every short
+                // delay. It still checks the queue regularly, because the calls ahead may stall without
+                // waking it.
+                let is_endless = self.deadline.is_none() && self.delays.is_endless();
+                Pause::Wait(until.min(if is_endless {
+                    self.delay_end.max(now + GRACE)
+                } else {
+                    self.delay_end
+                }))
             }
         }
     }
 
-    /// Begins the next delay if the present one has passed. `false`: none is left, or no time for a round
-    /// after it.
-    pub(crate) fn has_delay(&mut self, now: Instant, draw: Draw<'_>) -> bool {
-        let left = self.left(now).saturating_sub(self.last_round()).min(MAX_TTL);
-        if self.due <= now
+    /// Returns whether the call may keep waiting, and starts the next retry delay if the current delay has
+    /// ended.
+    ///
+    /// Returns `false` if the retries are used up, or if another delay would leave no time for an attempt
+    /// before the deadline.
+    pub(crate) fn has_delay(&mut self, now: Instant, random_delay: RandomDelay<'_>) -> bool {
+        let left = self.time_left(now).saturating_sub(self.last_attempt_reserve()).min(MAX_TTL);
+        if self.delay_end <= now
             && left >= MIN_DELAY
-            && let Some(delay) = self.delays.next(draw)
+            && let Some(delay) = self.delays.next(random_delay)
         {
-            (self.due, self.pace) = (now + delay.min(left), self.pace.max(delay.min(left)));
+            (self.delay_end, self.longest_delay) =
+                (now + delay.min(left), self.longest_delay.max(delay.min(left)));
         }
-        now < self.due
+        now < self.delay_end
     }
 
-    /// The nodes cannot report a release, so a delay that has grown is too long.
-    pub(crate) fn without_reports(&mut self, now: Instant) {
+    /// Undoes the exponential backoff, and shortens the current delay if it had grown. This is needed when
+    /// the nodes cannot send release notifications, because the call would otherwise notice a release only
+    /// after a long delay.
+    pub(crate) fn reset_backoff(&mut self, now: Instant) {
         if self.delays.grow(false) {
-            self.due = self.due.min(now + USUAL_DELAY + USUAL_JITTER);
+            self.delay_end = self.delay_end.min(now + DEFAULT_DELAY + DEFAULT_JITTER);
         }
     }
 
-    /// Records how long a round took.
-    pub(crate) fn learn(&mut self, took: Duration) {
-        self.past.longest = self.past.longest.max(Some(took));
+    /// Records how long an attempt took, in order to estimate how much time the last attempt will need.
+    pub(crate) fn record_duration(&mut self, took: Duration) {
+        self.history.slowest_attempt = self.history.slowest_attempt.max(Some(took));
     }
 
-    /// The time until the call has to end.
-    pub(crate) fn left(&self, now: Instant) -> Duration {
-        self.give_up.map_or(Duration::MAX, |give_up| give_up.saturating_duration_since(now))
+    /// Returns the time until the deadline, or `Duration::MAX` if the call has no deadline.
+    pub(crate) fn time_left(&self, now: Instant) -> Duration {
+        self.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(now))
     }
 
-    /// The round that shows why there is no lock, after the last one.
-    pub(crate) fn why(&mut self, last: LostRound) -> LostRound {
-        LostRound { attempts: self.made, ..self.past.shown.take().unwrap_or(last) }
+    /// Returns the failure to report when the call gives up. This is the latest informative failure, or
+    /// `last` if there was none.
+    pub(crate) fn failure_to_report(&mut self, last: FailedRound) -> FailedRound {
+        FailedRound { attempts: self.made, ..self.history.informative_failure.take().unwrap_or(last) }
     }
 
-    /// The time reserved for the last round: it may take one and a half times as long as those before.
-    fn last_round(&self) -> Duration {
+    /// Returns how much time to set aside before the deadline for the last attempt. The estimate is 50% more
+    /// than the slowest attempt so far.
+    fn last_attempt_reserve(&self) -> Duration {
         let needed = |took: Duration| took.saturating_add(took / 2).max(MIN_TIMEOUT);
-        self.past.longest.map_or(self.reserve, |took| self.reserve.min(needed(took)))
+        self.history.slowest_attempt.map_or(self.max_reserve, |took| self.max_reserve.min(needed(took)))
     }
 }
 
-type Draw<'a> = &'a dyn Fn(Duration) -> Duration;
+/// A function that returns a random duration between zero and its argument.
+type RandomDelay<'a> = &'a dyn Fn(Duration) -> Duration;
 
 #[cfg(test)]
 mod tests {
@@ -225,24 +279,28 @@ mod tests {
         RetryPolicy { count, delay, acquire_timeout: timeout.map(ms), ..RetryPolicy::default() }
     }
 
-    /// A letter is the holder that a node names, `?` a refusal that names nobody, `.` no refusal.
-    fn lost(outcomes: &str) -> LostRound {
+    /// Builds a failed attempt from one character per node. A letter is a refusal that names that holder, `?`
+    /// is a refusal that names no holder, and `.` is a node that has not replied.
+    ///
+    /// Three words are special: `silent` means that too few nodes replied, `rejected` that the nodes rejected
+    /// the request, and `left` that the attempt was not polled in time.
+    fn failed(outcomes: &str) -> FailedRound {
         let reply = |(node, letter): (usize, u8)| {
             let outcome = if letter == b'.' { NodeOutcome::Pending } else { NodeOutcome::Refused };
             let holder = letter.is_ascii_alphabetic().then(|| HolderPrefix::of(&[letter]));
             NodeReply { node, name: None, outcome, fence: None, holder }
         };
-        let lost = LostRound::behind_others();
+        let failed = FailedRound::known_to_be_held();
         match outcomes {
-            "silent" => LostRound { reason: LossReason::NoQuorum, ..lost },
-            "rejected" => LostRound { reason: LossReason::Rejected, ..lost },
-            "left" => LostRound { was_left: true, ..lost },
-            _ => LostRound { replies: outcomes.bytes().enumerate().map(reply).collect(), ..lost },
+            "silent" => FailedRound { reason: FailureReason::NoQuorum, ..failed },
+            "rejected" => FailedRound { reason: FailureReason::Rejected, ..failed },
+            "left" => FailedRound { was_abandoned: true, ..failed },
+            _ => FailedRound { replies: outcomes.bytes().enumerate().map(reply).collect(), ..failed },
         }
     }
 
     #[test]
-    fn what_follows_lost_rounds() {
+    fn retry_decision_depends_on_how_the_attempt_failed() {
         for (retries, rounds, expected) in [
             (0, "left aa.", &[Now, Never][..]),
             (0, "silent", &[Never]),
@@ -254,61 +312,70 @@ mod tests {
         ] {
             let policy = policy(Some(retries), 100, None);
             let mut attempts = Attempts::new(at(0), &policy, ms(500));
-            let next =
-                rounds.split(' ').map(|round| attempts.after(&lost(round), at(0), at(10), &|most| most));
+            let next = rounds
+                .split(' ')
+                .map(|round| attempts.after_failure(&failed(round), at(0), at(10), &|max| max));
             assert_eq!(next.collect::<Vec<_>>(), expected, "{rounds}");
         }
     }
 
-    /// An attempt looks slow if the process was paused during it. The delay must not be a multiple of the pause.
+    /// An attempt looks slow if the process was paused during it. The delay after a split vote is a multiple
+    /// of the attempt's duration, so it needs an upper limit.
     #[test]
-    fn a_slow_attempt_does_not_cause_a_long_delay_after_a_split_vote() {
+    fn delay_after_a_split_vote_is_capped_for_slow_attempts() {
         for (node_timeout, longest) in [(20, 1_280), (500, 4_000), (60_000, 4_000)] {
             let policy = policy(Some(0), 100, None);
             let mut attempts = Attempts::new(at(0), &policy, ms(node_timeout));
             for round in [".ab", ".cd", ".ef", ".gh", ".ij", ".kl"] {
-                let next = attempts.after(&lost(round), at(0), at(3_000), &|most| most);
+                let next = attempts.after_failure(&failed(round), at(0), at(3_000), &|max| max);
                 assert!(matches!(next, RetrySplitVote(delay) if delay <= ms(longest)), "{next:?}");
             }
         }
     }
 
     #[test]
-    fn a_call_waits_for_its_turn_for_reports_or_for_the_time() {
-        for (view, due, retries, until) in [
-            (View::Turn, 100, Some(9), None),
-            (View::First, 0, Some(9), None),
-            (View::First, 100, Some(9), Some(100)),
-            (View::Behind(at(40)), 100, Some(9), Some(40)),
-            (View::Behind(at(9_000)), 100, Some(9), Some(100)),
-            // Its delay has passed.
-            (View::Behind(at(9_000)), 0, Some(9), Some(50)),
-            (View::Behind(at(9_000)), 0, Some(0), None),
-            (View::Behind(at(9_000)), 0, None, Some(500)),
-            (View::Behind(at(400)), 0, None, Some(400)),
+    fn wait_time_depends_on_queue_position_and_remaining_retries() {
+        for (position, delay_end, retries, until) in [
+            (Position::Turn, 100, Some(9), None),
+            (Position::First, 0, Some(9), None),
+            (Position::First, 100, Some(9), Some(100)),
+            (Position::Behind(at(40)), 100, Some(9), Some(40)),
+            (Position::Behind(at(9_000)), 100, Some(9), Some(100)),
+            // In the remaining cases, the call's current retry delay has already ended.
+            (Position::Behind(at(9_000)), 0, Some(9), Some(50)),
+            (Position::Behind(at(9_000)), 0, Some(0), None),
+            (Position::Behind(at(9_000)), 0, None, Some(500)),
+            (Position::Behind(at(400)), 0, None, Some(400)),
         ] {
             let policy = policy(retries, 50, None);
-            let mut attempts = Attempts { due: at(due), ..Attempts::new(at(0), &policy, ms(500)) };
-            let expected = until.map(at).map_or(Pause::Ask, Pause::Wait);
-            assert_eq!(attempts.pause(view, at(0), &|most| most), expected, "{view:?}, {due}, {retries:?}");
+            let mut attempts =
+                Attempts { delay_end: at(delay_end), ..Attempts::new(at(0), &policy, ms(500)) };
+            let expected = until.map(at).map_or(Pause::AttemptNow, Pause::Wait);
+            assert_eq!(
+                attempts.pause(position, at(0), &|max| max),
+                expected,
+                "{position:?}, {delay_end}, {retries:?}"
+            );
         }
     }
 
+    /// Also checks that only the first attempt may run past the deadline, and that a huge retry delay is
+    /// capped.
     #[test]
-    fn the_last_round_comes_as_late_as_those_before_let_it_and_only_the_first_may_run_over() {
+    fn time_reserved_for_the_last_attempt_follows_earlier_attempts() {
         for (rounds, last) in [(&[][..], 750), (&[20, 30, 1], 950), (&[100, 40], 850), (&[200], 750)] {
             let policy = policy(None, u64::MAX, Some(1_000));
             let mut attempts = Attempts::new(at(0), &policy, ms(500));
-            rounds.iter().for_each(|took| attempts.learn(ms(*took)));
+            rounds.iter().for_each(|took| attempts.record_duration(ms(*took)));
             assert_eq!(
-                [0, last - 1, last].map(|now| attempts.has_delay(at(now), &|most| most)),
+                [0, last - 1, last].map(|now| attempts.has_delay(at(now), &|max| max)),
                 [true, true, false]
             );
             assert_eq!([990, 990, 0].map(|now| attempts.begin(at(now)).timeout), [50, 10, 500].map(ms));
-            assert_eq!(attempts.begin(at(0)).last_from, Some(at(last)), "{rounds:?}");
+            assert_eq!(attempts.begin(at(0)).last_attempt_from, Some(at(last)), "{rounds:?}");
         }
         let endless = policy(None, u64::MAX, None);
         let mut attempts = Attempts::new(at(0), &endless, ms(500));
-        assert!(attempts.has_delay(at(0), &|most| most) && attempts.due == at(0) + MAX_TTL);
+        assert!(attempts.has_delay(at(0), &|max| max) && attempts.delay_end == at(0) + MAX_TTL);
     }
 }

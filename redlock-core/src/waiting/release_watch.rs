@@ -1,4 +1,8 @@
-//! Waiting for the nodes to report that a lost round is worth another one.
+//! Waits for release notifications from the nodes, so that a call can retry before its retry delay ends.
+//!
+//! The watch asks each node to report when the keys are free, and completes once enough nodes have done so to
+//! form a quorum. It then sleeps for the backoff that [`Contention`] chooses, so that other waiters can go
+//! first. A notification is only a hint. The call still has to acquire the lock with an ordinary attempt.
 
 use std::time::Duration;
 
@@ -9,65 +13,79 @@ use crate::{
     error::reply::{NodeOutcome, NodeReply},
     resources::Resources,
     round::nodes::Nodes,
-    rules::{backoff::Rivals, drift::MAX_TTL, quorum::quorum},
+    rules::{backoff::Contention, drift::MAX_TTL, quorum::quorum},
 };
 
-/// The reports of the nodes about some names. A wait ends with `false` as soon as too few nodes can tell.
-pub(crate) struct Reports<'a> {
+/// Watches a set of resources. Each wait returns `false` as soon as too few nodes can send notifications to
+/// form a quorum.
+pub(crate) struct ReleaseWatch<'a> {
     nodes: &'a Nodes,
     watch: Watch<'a>,
-    /// How many nodes have to grant a round.
+    /// The number of nodes that must grant an attempt.
     needed: usize,
 }
 
-impl<'a> Reports<'a> {
+impl<'a> ReleaseWatch<'a> {
     pub(crate) fn new(nodes: &'a Nodes, names: &'a Resources, fenced: bool) -> Self {
         let needed = if fenced { nodes.fence_quorum() } else { quorum(nodes.len()) };
-        // The delay of the call ends the watch.
+        // Use the longest timeout, because the caller drops the watch when its retry delay ends.
         Self { nodes, watch: Watch::new(names, MAX_TTL), needed }
     }
 
-    /// Waits for a release, after a round with these replies, and then for the moment of the call. Without
-    /// `eager`, a change of the keys may well be an extension.
-    pub(crate) async fn until_free(&self, replies: &[NodeReply], rivals: &mut Rivals, eager: bool) -> bool {
-        let is_told = self.come(replies, if eager { MAX_TTL } else { BRISK }).await;
-        if is_told {
-            self.let_others_go_first(rivals.told(|most| self.nodes.draw_time(most)), rivals).await;
+    /// Waits for a release after a failed attempt that received `replies`, and then backs off if there is
+    /// contention.
+    ///
+    /// With `eager`, any change to the keys counts as a release, which saves a round trip. Pass `false` if a
+    /// change is more likely to be an extension.
+    pub(crate) async fn until_free(
+        &self,
+        replies: &[NodeReply],
+        contention: &mut Contention,
+        eager: bool,
+    ) -> bool {
+        let was_notified = self.until_quorum_free(replies, if eager { MAX_TTL } else { EAGER_WINDOW }).await;
+        if was_notified {
+            let backoff = contention.backoff_after_release(|max| self.nodes.random_delay(max));
+            self.let_others_go_first(backoff, contention).await;
         }
-        is_told
+        was_notified
     }
 
-    /// Leaves the lock to others for so long, and again after each release, until none of them has taken it.
-    pub(crate) async fn let_others_go_first(&self, mut moment: Duration, rivals: &mut Rivals) {
-        while !moment.is_zero() {
-            self.nodes.runtime().sleep(moment).await;
-            // A report within a trip is about what the nodes found, and not about a release.
-            let found_until = self.nodes.now() + rivals.trip() * 3 / 2;
-            if !self.come(&[], MAX_TTL).await || self.nodes.now() <= found_until {
+    /// Sleeps for `backoff` so that other clients can acquire the lock first. If another client does, this waits
+    /// for its release and backs off again. Returns once a backoff has passed and the lock is still free.
+    pub(crate) async fn let_others_go_first(&self, mut backoff: Duration, contention: &mut Contention) {
+        while !backoff.is_zero() {
+            self.nodes.runtime().sleep(backoff).await;
+            // A notification within about one round trip means that the keys were already free. A later one means
+            // that another client acquired the lock during the backoff, and has now released it.
+            let already_free_until = self.nodes.now() + contention.rtt() * 3 / 2;
+            if !self.until_quorum_free(&[], MAX_TTL).await || self.nodes.now() <= already_free_until {
                 return;
             }
-            rivals.overtaken();
-            moment = rivals.told(|most| self.nodes.draw_time(most));
+            contention.record_overtaken();
+            backoff = contention.backoff_after_release(|max| self.nodes.random_delay(max));
         }
     }
 
-    /// Waits until new readers are let in.
-    pub(crate) async fn until_readers_may(self) -> bool {
-        // A node may report that at once, and refuse the reader all the same.
-        self.nodes.runtime().sleep(Duration::from_millis(5)).await;
-        Self { watch: self.watch.sharing(), ..self }.come(&[], Duration::ZERO).await
+    /// Waits until no waiting writer blocks new readers.
+    pub(crate) async fn until_readers_admitted(self) -> bool {
+        self.nodes.runtime().sleep(READER_PAUSE).await;
+        Self { watch: self.watch.sharing(), ..self }.until_quorum_free(&[], Duration::ZERO).await
     }
 
-    /// Waits until a quorum is free. A node that has granted the last round is, and one that has failed will
-    /// not tell. A report that comes later than `eager` is verified by reading the keys.
-    async fn come(&self, replies: &[NodeReply], eager: Duration) -> bool {
+    /// Waits until the keys are free on a quorum of the nodes.
+    ///
+    /// A node that granted the last attempt counts as free, and a node that failed is not watched. A change
+    /// to the keys within `eager_window` is trusted to be a release. After that time, the watch reads the
+    /// keys to verify that they are free.
+    async fn until_quorum_free(&self, replies: &[NodeReply], eager_window: Duration) -> bool {
         let is_free = |node: usize| async move {
             match (replies.get(node).map(|reply| &reply.outcome), self.nodes.get(node)) {
                 (Some(NodeOutcome::Granted), _) => true,
                 (Some(NodeOutcome::Failed(_)), _) => false,
                 (_, node) => {
-                    let change = Watch { timeout: eager, ..self.watch.eager() };
-                    !eager.is_zero() && node.watch(change).await || node.watch(self.watch).await
+                    let any_change = Watch { timeout: eager_window, ..self.watch.eager() };
+                    !eager_window.is_zero() && node.watch(any_change).await || node.watch(self.watch).await
                 }
             }
         };
@@ -80,6 +98,10 @@ impl<'a> Reports<'a> {
     }
 }
 
-/// An extension rarely follows the change before within this time, but a client that takes short turns does.
-/// No verified report would show those: whenever the node reads the keys, the next client has them already.
-const BRISK: Duration = Duration::from_millis(100);
+/// A key that changes again this soon has probably been released, because extensions are rarely so close
+/// together. Verifying would miss such a release: by the time the key is read, the next client already holds
+/// it.
+const EAGER_WINDOW: Duration = Duration::from_millis(100);
+/// A refused reader sleeps this long to avoid a busy loop, because a node may notify it at once and still
+/// refuse it.
+const READER_PAUSE: Duration = Duration::from_millis(5);

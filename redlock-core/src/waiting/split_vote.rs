@@ -1,25 +1,25 @@
-//! Tells a lock that is held from a split vote, and decides when to retry after a split vote.
+//! Distinguishes a held lock from a split vote, and decides when to retry after a split vote.
 //!
-//! In a split vote, competing clients each get a minority of the nodes, so nobody holds the lock. If all of
-//! them gave up, a scheduled job would run nowhere. A call therefore continues, even without retries, until
-//! it either acquires the lock or finds a holder. There are two kinds of evidence for a holder:
+//! In a split vote, competing clients each get a minority of the nodes, so no client holds the lock. If all
+//! of them gave up, a scheduled job would not run anywhere. A call therefore keeps trying, even if it has no
+//! retries left, until it acquires the lock or finds one of two kinds of evidence for a holder:
 //!
-//! * One token is on a majority of the nodes.
-//! * One token has stayed on a node for a whole node timeout. A failed attempt removes its keys by then, so
-//!   the token belongs to a holder whose other keys are on nodes that we cannot reach. The wait is at most 2
-//!   s, so that a generous node timeout does not stall `try_lock`.
+//! * The same lock token is on a majority of the nodes.
+//! * The same lock token has been seen for a whole node timeout. A failed attempt would have removed its keys
+//!   by then, so the token belongs to a holder whose other keys are on unreachable nodes. The wait is limited
+//!   to 2 s, so that a long node timeout does not stall `try_lock`.
 //!
-//! Seeing the same token twice is not enough, because a distant client needs many of our round trips for one
-//! attempt.
+//! Seeing the same lock token twice is not enough, because a single attempt by a distant client can last for
+//! many of this client's round trips.
 
 use std::time::{Duration, Instant};
 
 use crate::{
     backend::inspect::HolderPrefix,
-    error::{LostRound, reply::NodeOutcome},
+    error::{FailedRound, reply::NodeOutcome},
     rules::{
         backoff::Holder,
-        quorum::{LossReason, quorum},
+        quorum::{FailureReason, quorum},
     },
     settings::MAX_TIMEOUT,
 };
@@ -27,7 +27,8 @@ use crate::{
 /// What one call has learned about the clients that compete with it.
 #[derive(Default)]
 pub(super) struct SplitVotes {
-    /// The tokens that refused the last attempt, each with the time since when it has been seen.
+    /// The lock tokens that the nodes reported when they refused the last attempt, each with the time at
+    /// which this call first saw it.
     tokens: Vec<(HolderPrefix, Instant)>,
     /// Whether the last attempt was a split vote.
     is_split: bool,
@@ -38,27 +39,28 @@ pub(super) struct SplitVotes {
 }
 
 impl SplitVotes {
-    /// Records a failed attempt that ran from `begun` to `now`, and returns its result for the backoff
-    /// policy.
+    /// Records a failed attempt that ran from `begun` to `now`, and returns what the replies show about the
+    /// lock's holder. The caller uses the result to choose its backoff.
     pub(super) fn record(
         &mut self,
-        lost: &LostRound,
+        failed: &FailedRound,
         begun: Instant,
         now: Instant,
         node_timeout: Duration,
     ) -> Holder {
         self.is_split = false;
-        if lost.reason != LossReason::Refused {
+        if failed.reason != FailureReason::Refused {
             return Holder::Somebody;
         }
-        let refused = lost.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
+        let refused = failed.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
         let Some(tokens) = refused.map(|reply| reply.holder).collect::<Option<Vec<_>>>() else {
-            // A backend that does not name the holder gives us no way to recognize a split vote.
+            // A split vote cannot be recognized if a backend does not report the holder's lock token, so
+            // assume that the lock is held.
             self.found_holder = true;
             return Holder::Somebody;
         };
         let nodes_with = |token| tokens.iter().filter(|other| *other == token).count();
-        let has_majority = tokens.iter().any(|token| nodes_with(token) >= quorum(lost.replies.len()));
+        let has_majority = tokens.iter().any(|token| nodes_with(token) >= quorum(failed.replies.len()));
         let seen_since =
             |token| self.tokens.iter().find(|(known, _)| known == token).map(|(_, since)| *since);
         let oldest = tokens.iter().filter_map(seen_since).min();
@@ -92,7 +94,7 @@ impl SplitVotes {
         Some(round_trip.saturating_mul(2 << self.retries).min(longest).min(MAX_DELAY))
     }
 
-    /// Returns whether the call has used up its retry delays and now only resolves a split vote.
+    /// Returns whether the call has used up its regular retries, and continues only to resolve a split vote.
     pub(super) fn is_resolving(&self) -> bool {
         self.retries > 0
     }
@@ -107,12 +109,15 @@ impl SplitVotes {
     }
 }
 
-/// Enough retries for the delays to grow from the shortest round trip and then add up to several node
-/// timeouts.
+/// The maximum number of retries after split votes. It is high enough for the delays to grow from
+/// [`MIN_ROUND_TRIP`] and then add up to several node timeouts.
 const MAX_RETRIES: u32 = 20;
-/// A delay of this many round trips separates even a large number of clients.
+/// The number of round trips at which the delay may stop doubling. A random delay in that range is enough to
+/// keep the attempts of even a large number of clients from colliding.
 const MAX_ROUND_TRIPS: u32 = 64;
-/// The caller asked for few or no retries, so even a slow network must not make a delay longer than this.
+/// The upper limit on a delay after a split vote, however slow the network is. The caller asked for few or no
+/// retries, and so does not expect a long wait.
 const MAX_DELAY: Duration = Duration::from_secs(4);
-/// In-process nodes reply in no time, and doubling a delay of zero would never separate the clients.
+/// The lower limit on the measured round-trip time. In-process nodes reply instantly, and a delay of zero
+/// would stay zero when doubled, so the clients would keep colliding.
 const MIN_ROUND_TRIP: Duration = Duration::from_micros(200);

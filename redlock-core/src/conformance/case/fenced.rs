@@ -1,8 +1,11 @@
-//! Requests about the counters for fencing tokens.
+//! Adds the requests and assertions for fencing tokens to the conformance suite's test client.
+//!
+//! A server issues fencing tokens from a counter that it keeps for each key. The client advances that counter
+//! with `acquire_fenced` and `raise`, and the assertions examine the counter in the reply.
 
 use std::{num::NonZeroU64, time::Duration};
 
-use super::{Holder, LONG, Seen};
+use super::{Exchange, Holder, LONG_TTL};
 use crate::{
     backend::{Acquire, AcquireFenced, BackendErrorKind, FencedReply, Raise},
     conformance::verdict::Violation,
@@ -10,47 +13,50 @@ use crate::{
 };
 
 impl<'k> Holder<'k> {
-    /// The counters live longer than any check takes.
+    /// Sends an `acquire_fenced` request whose fencing counters do not expire during the check.
     pub(in super::super) async fn acquire_fenced(
         &self,
         names: impl Into<Resources> + Send,
         ttl: Duration,
         proposal: u64,
-    ) -> Seen<'k, FencedReply> {
-        self.acquire_counted(names, ttl, proposal, LONG).await
+    ) -> Exchange<'k, FencedReply> {
+        self.acquire_with_counter_ttl(names, ttl, proposal, LONG_TTL).await
     }
 
-    pub(in super::super) async fn acquire_counted(
+    /// Sends an `acquire_fenced` request whose fencing counters expire after `counter_ttl`.
+    pub(in super::super) async fn acquire_with_counter_ttl(
         &self,
         names: impl Into<Resources> + Send,
         ttl: Duration,
         proposal: u64,
         counter_ttl: Duration,
-    ) -> Seen<'k, FencedReply> {
+    ) -> Exchange<'k, FencedReply> {
         let resources = names.into();
-        self.case.claim(&resources, &self.token, false);
+        self.case.track_for_cleanup(&resources, &self.token, false);
         let acquire = Acquire::new(&resources, &self.token, ttl, self.timeout);
         let request = AcquireFenced::new(acquire, proposal, Some(counter_ttl));
         let verb = format!("sends acquire_fenced (TTL {ttl:?}, proposal {proposal}) for");
-        self.ask(&verb, &resources, self.backend.acquire_fenced(request)).await
+        self.send(&verb, &resources, self.backend.acquire_fenced(request)).await
     }
 
+    /// Sends a `raise` request whose fencing counters do not expire during the check.
     pub(in super::super) async fn raise(
         &self,
         names: impl Into<Resources> + Send,
         fence: u64,
         ttl: Option<Duration>,
-    ) -> Seen<'k, FencedReply> {
-        self.raise_counted(names, fence, ttl, LONG).await
+    ) -> Exchange<'k, FencedReply> {
+        self.raise_with_counter_ttl(names, fence, ttl, LONG_TTL).await
     }
 
-    pub(in super::super) async fn raise_counted(
+    /// Sends a `raise` request whose fencing counters expire after `counter_ttl`.
+    pub(in super::super) async fn raise_with_counter_ttl(
         &self,
         names: impl Into<Resources> + Send,
         fence: u64,
         ttl: Option<Duration>,
         counter_ttl: Duration,
-    ) -> Seen<'k, FencedReply> {
+    ) -> Exchange<'k, FencedReply> {
         let resources = names.into();
         let number = NonZeroU64::new(fence).unwrap_or(NonZeroU64::MIN);
         let raise = Raise::new(&resources, &self.token, number, Some(counter_ttl), self.timeout);
@@ -58,31 +64,34 @@ impl<'k> Holder<'k> {
             None => format!("sends raise (to {fence}) for"),
             Some(ttl) => format!("sends raise (to {fence}, TTL {ttl:?}) for"),
         };
-        self.ask(&verb, &resources, self.backend.raise(Raise { ttl, ..raise })).await
+        self.send(&verb, &resources, self.backend.raise(Raise { ttl, ..raise })).await
     }
 }
 
-impl Seen<'_, FencedReply> {
-    /// Checks that the reply is a grant with this counter.
-    pub(in super::super) fn must_count(&self, counter: u64) -> Result<(), Violation> {
+impl Exchange<'_, FencedReply> {
+    /// Checks that the server granted the request and returned `counter` as the fencing counter.
+    ///
+    /// A grant never has a counter of 0, so passing 0 checks that the server refused the request.
+    pub(in super::super) fn must_have_counter(&self, counter: u64) -> Result<(), Violation> {
         match NonZeroU64::new(counter) {
             Some(counter) => self.must(FencedReply::Granted { counter }),
             None => self.must(FencedReply::Refused),
         }
     }
 
-    /// The counter of a grant.
+    /// Returns the fencing counter in the reply, or a violation if the server did not grant the request.
     pub(in super::super) fn counter(&self) -> Result<u64, Violation> {
-        match self.ended()? {
+        match self.ended_in_time()? {
             Ok(FencedReply::Granted { counter }) => Ok(counter.get()),
-            _ => Err(self.case.violation("Granted", self.outcome())),
+            _ => Err(self.case.violation("Granted", self.describe())),
         }
     }
 
+    /// Checks that the request failed with a `Rejected` error.
     pub(in super::super) fn must_be_rejected(&self) -> Result<(), Violation> {
-        match self.ended()? {
+        match self.ended_in_time()? {
             Err(error) if error.kind() == BackendErrorKind::Rejected => Ok(()),
-            _ => Err(self.case.violation("a Rejected error", self.outcome())),
+            _ => Err(self.case.violation("a Rejected error", self.describe())),
         }
     }
 }

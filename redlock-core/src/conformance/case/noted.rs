@@ -1,6 +1,9 @@
-//! Requests about notes.
+//! Adds the requests and assertions for notes to the conformance suite's test client.
+//!
+//! A note is a short text that a holder stores next to its key to describe itself. The client writes notes
+//! with `annotate`, and reads them back with `inspect`.
 
-use super::{Holder, Seen};
+use super::{Exchange, Holder};
 use crate::{
     backend::{
         Annotate,
@@ -11,44 +14,46 @@ use crate::{
 };
 
 impl<'k> Holder<'k> {
+    /// Sends an `annotate` request, which stores `note`, or removes this client's note if `note` is `None`.
     pub(in super::super) async fn annotate(
         &self,
         names: impl Into<Resources> + Send,
         note: Option<&str>,
-    ) -> Seen<'k, ()> {
+    ) -> Exchange<'k, ()> {
         let resources = names.into();
         if note.is_some() {
-            self.case.log().noted.push((resources.clone(), self.token.clone()));
+            self.case.log().notes_to_remove.push((resources.clone(), self.token.clone()));
         }
         let request = Annotate::new(&resources, &self.token, note, self.timeout);
         let verb = note.map_or_else(
             || "sends annotate (remove the note) for".to_owned(),
             |note| format!("sends annotate (note {note:?}) for"),
         );
-        self.ask(&verb, &resources, self.backend.annotate(request)).await
+        self.send(&verb, &resources, self.backend.annotate(request)).await
     }
 
+    /// Sends an `inspect` request that also returns the keys' notes.
     pub(in super::super) async fn inspect_notes(
         &self,
         names: impl Into<Resources> + Send,
-    ) -> Seen<'k, Vec<KeyState>> {
+    ) -> Exchange<'k, Vec<KeyState>> {
         let resources = names.into();
         let request = Inspect::new(&resources, self.timeout).with_notes();
-        self.ask("sends inspect (with notes) for", &resources, self.backend.inspect(request)).await
+        self.send("sends inspect (with notes) for", &resources, self.backend.inspect(request)).await
     }
 
-    /// Checks which notes the keys have.
-    pub(in super::super) async fn must_note(
+    /// Checks that `inspect` returns the `expected` note for each key. `None` means that the key has no note.
+    pub(in super::super) async fn must_have_notes(
         &self,
         names: impl Into<Resources> + Send,
         expected: &[Option<&str>],
     ) -> Result<(), Violation> {
-        let seen = self.inspect_notes(names).await;
+        let exchange = self.inspect_notes(names).await;
         let notes = |states: &Vec<KeyState>| states.iter().map(note_of).eq(expected.iter().copied());
-        if seen.ended()?.is_ok_and(notes) {
+        if exchange.ended_in_time()?.is_ok_and(notes) {
             Ok(())
         } else {
-            Err(self.case.violation(format!("the notes {expected:?}"), seen.outcome()))
+            Err(self.case.violation(format!("the notes {expected:?}"), exchange.describe()))
         }
     }
 }

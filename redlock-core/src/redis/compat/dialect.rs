@@ -1,4 +1,6 @@
 //! The deprecated public methods of [`Dialect`], for backends that were written without a `Node`.
+//!
+//! Each method forwards to the private method that `Node` uses.
 
 use crate::{
     backend::{Acquire, AcquireReply, BackendError, Release, ReleaseReply},

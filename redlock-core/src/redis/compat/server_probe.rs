@@ -1,4 +1,8 @@
-//! The question about a server, for a backend that counts its connections.
+//! The deprecated [`ServerProbe`], which lets a backend that was written without a `Node` find out its
+//! server's identity and uptime.
+//!
+//! The type is a thin wrapper around `KnownServer`. The backend numbers its connections, and the wrapper
+//! starts a new record whenever it sees a higher number.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -28,7 +32,8 @@ use crate::{
 #[derive(Debug)]
 #[deprecated(note = "implement `ClientConnection` and use `Node` instead")]
 pub struct ServerProbe {
-    /// The last connection, or the first one before it is made.
+    /// The highest connection number seen so far, and what is known about the server behind that connection.
+    /// The number is 1 before the backend has connected.
     last: Mutex<(u64, Arc<KnownServer>)>,
 }
 
@@ -43,7 +48,7 @@ impl ServerProbe {
     /// nothing.
     #[must_use]
     pub fn server(&self, connection: u64) -> Option<Arc<ServerInfo>> {
-        self.over(connection).info()
+        self.known_server(connection).info()
     }
 
     /// Returns a lower bound on the uptime, at `now`, of the server behind the connection with this number.
@@ -56,7 +61,7 @@ impl ServerProbe {
     ///   a [probe](Self::question), the command that asks for its uptime. The next request then sends a
     ///   probe.
     pub fn uptime(&self, connection: u64, now: Instant) -> Result<Duration, BackendError> {
-        self.over(connection).uptime(now)
+        self.known_server(connection).uptime(now)
     }
 
     /// Returns how long a request with this timeout may wait for the reply to a [probe](Self::question),
@@ -100,7 +105,7 @@ impl ServerProbe {
         A: Future<Output = Result<Reply, BackendError>> + Send,
     {
         let server = self.last.lock().unwrap_or_else(PoisonError::into_inner).1.clone();
-        server.question(keys, clock, is_connected, send).await
+        server.probe(keys, clock, is_connected, send).await
     }
 
     /// Runs a request that can grant a lock, and at the same time sends a probe if one is due. A probe asks
@@ -139,16 +144,20 @@ impl ServerProbe {
         T: Send,
         A: Future<Output = Result<Option<ServerAnswer>, BackendError>> + Send,
     {
-        self.over(connection().max(1)).along_with(|| self.over(connection()), ask, request).await
+        self.known_server(connection().max(1))
+            .run_with_probe(|| self.known_server(connection()), ask, request)
+            .await
     }
 
-    /// Of an earlier connection, nothing is known any more.
-    fn over(&self, connection: u64) -> Arc<KnownServer> {
+    /// Returns the record for the connection with this number. A higher number than before replaces the
+    /// stored record. A lower number gets an empty, temporary record, because only the latest connection is
+    /// remembered.
+    fn known_server(&self, connection: u64) -> Arc<KnownServer> {
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if last.0 < connection {
-            *last = (connection, last.1.successor());
+            *last = (connection, last.1.for_next_connection());
         }
-        if last.0 == connection { last.1.clone() } else { last.1.successor() }
+        if last.0 == connection { last.1.clone() } else { last.1.for_next_connection() }
     }
 }
 

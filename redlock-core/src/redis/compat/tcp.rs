@@ -1,4 +1,7 @@
-//! A server over plain TCP, without a client library. It stays for programs that use it.
+//! A deprecated, minimal Redis client over plain TCP, which needs no client library.
+//!
+//! Each connection has a background task that writes the commands and matches the replies to them in FIFO
+//! order. The module remains only so that existing programs keep working.
 
 use std::{fmt, io, pin::pin, sync::Arc, time::Duration};
 
@@ -23,7 +26,7 @@ use crate::{
 /// authenticate.
 #[derive(Clone, Default)]
 #[deprecated(note = "open the server with `redlock-redis-rs` or `redlock-fred`")]
-#[allow(clippy::exhaustive_structs, reason = "whoever makes one has to know each field")]
+#[allow(clippy::exhaustive_structs, reason = "callers build it with a struct literal")]
 pub struct Login {
     /// The Redis user name. `None` means the `default` user.
     pub user: Option<String>,
@@ -38,7 +41,7 @@ pub struct Login {
 #[deprecated(note = "open the server with `redlock-redis-rs` or `redlock-fred`")]
 pub struct TcpConnection(UnboundedSender<Request>);
 
-/// A command, and where its reply goes.
+/// An encoded command, and the channel that delivers its reply.
 type Request = (Vec<u8>, Sender<Value>);
 
 impl Node<TcpConnection> {
@@ -55,7 +58,8 @@ impl Node<TcpConnection> {
     }
 }
 
-/// With `reports`, it speaks RESP3, and passes on what the server pushes.
+/// Opens a connection, authenticates and selects the database. If `reports` is given, the connection switches
+/// to RESP3 and forwards the server's invalidation messages to `reports`.
 async fn connect(
     server: Arc<(String, u16, Login)>,
     reports: Option<Reports>,
@@ -63,21 +67,25 @@ async fn connect(
     let (host, port, login) = &*server;
     let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
-    // The kernel would deliver every acquire of a network cut when the network heals.
+    // Make the kernel close the connection if data remains unacknowledged for 2 s. Otherwise, it would
+    // deliver all the acquire requests from a network partition once the partition heals, long after their
+    // callers have given up.
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "fuchsia"))]
     socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(Duration::from_secs(2))).map_err(failed)?;
     let (sender, requests) = mpsc::unbounded();
     let connection = TcpConnection(sender);
-    // Before anything is read: a server that refuses every client says so without being asked.
-    let commands = login.commands(reports.is_some());
-    let answers: Vec<_> = commands.iter().map(|words| connection.ask(resp::pack(words))).collect();
+    // Queue the setup commands before the task starts reading. A server that refuses all clients sends its
+    // error immediately, and that error must be matched to a command in order to be reported.
+    let commands = login.setup_commands(reports.is_some());
+    let answers: Vec<_> = commands.iter().map(|words| connection.enqueue(resp::pack(words))).collect();
     tokio::spawn(async move {
         let _ended: io::Result<()> = drive(stream, requests, reports.as_ref()).await;
         reports.iter().for_each(Reports::lost);
     });
     for (words, answer) in commands.iter().zip(answers) {
         if let Value::Error(line) = answer.await.map_err(|_| closed())?
-            // A user may not be allowed to send a `PING`. It only shows that somebody is there.
+            // The Redis user may lack permission for `PING`. Ignore that error, because the `PING` only
+            // checks that the server replies.
             && !(words[0] == "PING" && line.starts_with("NOPERM"))
         {
             return Err(classify_setup(&line).into());
@@ -87,9 +95,12 @@ async fn connect(
 }
 
 impl Login {
-    fn commands(&self, resp3: bool) -> Vec<Vec<String>> {
+    /// Returns the commands that set up a new connection. If no setup is needed, the result is a `PING`, so
+    /// that the connection is not used until the server has replied.
+    fn setup_commands(&self, resp3: bool) -> Vec<Vec<String>> {
         let (user, password) = (self.user.clone(), self.password.clone());
-        // Redis before version 6 knows no users, and so no other than this one.
+        // Omit the user name `default`, because Redis versions before 6 have no users and accept `AUTH` only
+        // with a password.
         let user = user.filter(|user| user != "default");
         let login =
             password.map(|password| ["AUTH".into()].into_iter().chain(user).chain([password]).collect());
@@ -101,8 +112,9 @@ impl Login {
 }
 
 impl TcpConnection {
-    /// Puts a command behind those before it, now. After the end of the connection, there is no reply.
-    fn ask(&self, packed: Vec<u8>) -> Receiver<Value> {
+    /// Immediately adds a command to the connection's FIFO queue, and returns the channel for its reply. If
+    /// the connection has closed, the channel is cancelled.
+    fn enqueue(&self, packed: Vec<u8>) -> Receiver<Value> {
         let (sender, reply) = oneshot::channel();
         drop(self.0.unbounded_send((packed, sender)));
         reply
@@ -117,7 +129,7 @@ impl ClientConnection for TcpConnection {
     }
 
     async fn send(&mut self, packed: Vec<u8>, _: Duration) -> Result<Value, BackendError> {
-        self.ask(packed).await.map_err(|_| closed())
+        self.enqueue(packed).await.map_err(|_| closed())
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {
@@ -129,19 +141,20 @@ impl ClientConnection for TcpConnection {
     }
 }
 
-/// Writes the commands, and reads the replies in their order, until the connection ends.
+/// Writes the queued commands to the socket, and delivers each reply to the oldest command in flight. Returns
+/// when the connection fails or its last handle is dropped.
 async fn drive(
     stream: TcpStream,
     mut requests: UnboundedReceiver<Request>,
     reports: Option<&Reports>,
 ) -> io::Result<()> {
     let (replies, mut stream) = stream.into_split();
-    let (asked, mut waiting) = mpsc::unbounded();
+    let (in_flight_sender, mut in_flight) = mpsc::unbounded();
     let writing = pin!(async {
         while let Some((command, sender)) = requests.next().await {
-            // Its caller has gone.
+            // Skip a command whose caller has stopped waiting for the reply.
             if !sender.is_canceled() {
-                drop(asked.unbounded_send(sender));
+                drop(in_flight_sender.unbounded_send(sender));
                 stream.write_all(&command).await?;
             }
         }
@@ -151,12 +164,13 @@ async fn drive(
         let mut replies = BufReader::new(replies);
         loop {
             let is_pushed = replies.fill_buf().await?.first() == Some(&b'>');
-            let value = resp::read(&mut (&mut replies).take(LONGEST), DEPTH).await?;
+            let value = resp::read(&mut (&mut replies).take(MAX_REPLY_BYTES), MAX_REPLY_DEPTH).await?;
             if is_pushed {
-                reports.into_iter().for_each(|reports| report(&value, reports));
+                reports.into_iter().for_each(|reports| forward_invalidation(&value, reports));
             } else {
-                // A reply that nobody has asked for: the next one may be taken for another's, too.
-                let sender: Sender<_> = waiting.try_recv().map_err(|_| io::ErrorKind::InvalidData)?;
+                // Close the connection if a reply arrives while no command is in flight, because later
+                // replies could then be matched to the wrong commands.
+                let sender: Sender<_> = in_flight.try_recv().map_err(|_| io::ErrorKind::InvalidData)?;
                 drop(sender.send(value));
             }
         }
@@ -164,8 +178,9 @@ async fn drive(
     select(writing, reading).await.factor_first().0
 }
 
-/// Passes on which keys have changed.
-fn report(pushed: &Value, reports: &Reports) {
+/// Tells `reports` which keys have changed, if `pushed` is an invalidation message. Other push messages are
+/// ignored.
+fn forward_invalidation(pushed: &Value, reports: &Reports) {
     let Value::Array(pushed) = pushed else { return };
     match &pushed[..] {
         [Value::Text(kind), Value::Array(names)] if kind == b"invalidate" => {
@@ -175,7 +190,8 @@ fn report(pushed: &Value, reports: &Reports) {
                 }
             }
         }
-        // All keys: they have been flushed.
+        // An invalidation without a list of keys means that the database was flushed, so every key has
+        // changed.
         [Value::Text(kind), ..] if kind == b"invalidate" => reports.all_changed(),
         _ => {}
     }
@@ -185,7 +201,7 @@ fn failed(error: io::Error) -> BackendError {
     BackendError::new(BackendErrorKind::Indeterminate, "connection failed").with_source(error)
 }
 
-/// The error of a request whose connection ends before its reply.
+/// Returns the error for a request whose connection closes before the reply arrives.
 fn closed() -> BackendError {
     failed(io::ErrorKind::BrokenPipe.into()).disconnected()
 }
@@ -196,7 +212,7 @@ impl fmt::Debug for TcpConnection {
     }
 }
 
-/// Without the password.
+/// Omits the password, so that it cannot end up in logs.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login")
@@ -206,7 +222,9 @@ impl fmt::Debug for Login {
     }
 }
 
-/// More bytes than any reply to a lock has. Each takes memory.
-const LONGEST: u64 = 64 << 20;
-/// How deeply arrays may be nested: the keys of an inspection, and what there is to know of each.
-const DEPTH: usize = 4;
+/// The maximum size of one reply. It is larger than any reply to a lock command, and limits how much memory a
+/// faulty server can make the client allocate.
+const MAX_REPLY_BYTES: u64 = 64 << 20;
+/// The maximum nesting depth of arrays in a reply. The limit leaves room for the reply to an inspect request,
+/// which is an array with one array of details per key.
+const MAX_REPLY_DEPTH: usize = 4;

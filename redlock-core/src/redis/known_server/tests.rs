@@ -1,4 +1,7 @@
 //! Tests when a server is probed, and what is remembered of its answers.
+//!
+//! Most tests use `FakeLink`, which simulates reconnections and lets the test choose the result of each
+//! probe.
 
 use std::{future::ready, pin::pin, sync::atomic::AtomicU32};
 
@@ -13,33 +16,35 @@ fn failed<T>(kind: BackendErrorKind) -> Result<T, BackendError> {
     Err(BackendError::new(kind, "x"))
 }
 
-/// The reply of a server with this id, which has been running for 11 to 12 s.
-fn answer_of(id: &str) -> ServerAnswer {
+/// Returns the probe answer of a server with this `run_id` that reports an uptime of 11 s. The lower bound
+/// that is derived from that report is 10 s.
+fn answer_with_id(id: &str) -> ServerAnswer {
     let now = now();
     ServerAnswer::parse(format!("run_id:{id}\nuptime_in_seconds:11").as_bytes(), now, now)
 }
 
-/// Stands in for a `Link`: it has a `KnownServer` for each connection, and counts the probes.
-struct Line {
+/// A stand-in for `Link` that keeps a `KnownServer` for each simulated connection, and counts the probes.
+struct FakeLink {
     current: Mutex<Arc<KnownServer>>,
-    /// The state for a connection that is still being made.
+    /// The record for the next connection, if the test simulates a connection attempt that is in progress.
     next: Mutex<Option<Arc<KnownServer>>>,
-    asked: AtomicU32,
+    probe_count: AtomicU32,
+    /// The result of the next probes: the server's `run_id`, `None` for a reply without details, or an error.
     answer: Mutex<Result<Option<&'static str>, BackendErrorKind>>,
 }
 
-impl Line {
+impl FakeLink {
     fn new() -> Self {
         let answer = Mutex::new(Ok(Some(ID)));
-        Self { current: Mutex::default(), next: Mutex::default(), asked: 0.into(), answer }
+        Self { current: Mutex::default(), next: Mutex::default(), probe_count: 0.into(), answer }
     }
 
     fn answer_with(&self, answer: Result<Option<&'static str>, BackendErrorKind>) {
         *self.answer.lock().unwrap() = answer;
     }
 
-    fn connect_again(&self) {
-        let next = self.next.lock().unwrap().take().unwrap_or_else(|| self.server().successor());
+    fn reconnect(&self) {
+        let next = self.next.lock().unwrap().take().unwrap_or_else(|| self.server().for_next_connection());
         *self.current.lock().unwrap() = next;
     }
 
@@ -51,195 +56,210 @@ impl Line {
         self.server().info()?.id.clone()
     }
 
-    /// In whole seconds, or the kind of the error.
+    /// Returns the server's uptime in whole seconds, or the kind of the error. Like the restart guard,
+    /// calling this method turns on repeated probing.
     fn uptime(&self) -> Result<u64, BackendErrorKind> {
         let uptime = self.server().uptime(now());
         uptime.map(|uptime| uptime.as_secs()).map_err(|error| error.kind())
     }
 
+    /// Runs a request that immediately completes with `answer`. Returns whether the request succeeded, and
+    /// the total number of probes so far.
     async fn request(&self, answer: Result<u8, BackendErrorKind>) -> (bool, u32) {
-        self.request_that(async { answer.or_else(failed) }).await
+        self.run_request(async { answer.or_else(failed) }).await
     }
 
-    /// Whether it got a reply, and how often the server has been asked so far.
-    async fn request_that(
+    /// Runs `request`, with a probe if one is due. Returns whether the request succeeded, and the total
+    /// number of probes so far.
+    async fn run_request(
         &self,
         request: impl Future<Output = Result<u8, BackendError>> + Send,
     ) -> (bool, u32) {
-        let ask = || {
-            self.asked.fetch_add(1, Relaxed);
-            ready(self.answer.lock().unwrap().map(|id| id.map(answer_of)).or_else(failed))
+        let send_probe = || {
+            self.probe_count.fetch_add(1, Relaxed);
+            ready(self.answer.lock().unwrap().map(|id| id.map(answer_with_id)).or_else(failed))
         };
         let destination = self.next.lock().unwrap().clone().unwrap_or_else(|| self.server());
-        let answer = destination.along_with(|| self.server(), ask, request).await;
-        (answer.is_ok(), self.asked.load(Relaxed))
+        let answer = destination.run_with_probe(|| self.server(), send_probe, request).await;
+        (answer.is_ok(), self.probe_count.load(Relaxed))
     }
 }
 
 #[tokio::test]
-async fn each_connection_is_asked_once() {
-    let line = Line::new();
-    assert_eq!(line.id(), None);
-    assert_eq!(line.request(Ok(1)).await, (true, 1));
-    assert_eq!(line.id().as_deref(), Some(ID));
-    assert_eq!(line.request(Ok(1)).await, (true, 1));
-    line.connect_again();
-    line.answer_with(Ok(None));
-    assert_eq!(line.request(Ok(1)).await, (true, 2));
-    assert_eq!(line.id(), None);
-    assert_eq!(line.request(Ok(1)).await, (true, 2));
+async fn each_connection_is_probed_once() {
+    let link = FakeLink::new();
+    assert_eq!(link.id(), None);
+    assert_eq!(link.request(Ok(1)).await, (true, 1));
+    assert_eq!(link.id().as_deref(), Some(ID));
+    assert_eq!(link.request(Ok(1)).await, (true, 1));
+    link.reconnect();
+    link.answer_with(Ok(None));
+    assert_eq!(link.request(Ok(1)).await, (true, 2));
+    assert_eq!(link.id(), None);
+    assert_eq!(link.request(Ok(1)).await, (true, 2));
 }
 
 #[tokio::test]
-async fn a_request_that_made_the_connection_asks_behind_its_answer() {
-    let line = Line::new();
-    assert_eq!(line.request(Ok(1)).await, (true, 1));
+async fn request_that_reconnects_probes_the_new_connection_after_its_reply() {
+    let link = FakeLink::new();
+    assert_eq!(link.request(Ok(1)).await, (true, 1));
     let reconnecting = async {
-        line.connect_again();
+        link.reconnect();
         Ok(1)
     };
-    assert_eq!(line.request_that(reconnecting).await, (true, 2));
-    assert_eq!(line.request(Ok(1)).await, (true, 2));
+    assert_eq!(link.run_request(reconnecting).await, (true, 2));
+    assert_eq!(link.request(Ok(1)).await, (true, 2));
 }
 
 #[tokio::test]
 async fn stalled_probe_does_not_block_other_requests() {
-    let (server, asked) = (Arc::<KnownServer>::default(), AtomicU32::new(0));
-    let stalled = server.along_with(|| server.clone(), std::future::pending, async { Ok(()) });
+    let (server, probe_count) = (Arc::<KnownServer>::default(), AtomicU32::new(0));
+    let stalled = server.run_with_probe(|| server.clone(), std::future::pending, async { Ok(()) });
     let mut stalled = std::pin::pin!(stalled);
     assert!(futures_util::FutureExt::now_or_never(stalled.as_mut()).is_none());
 
-    let ask = async || {
-        asked.fetch_add(1, Relaxed);
-        Ok(Some(answer_of(ID)))
+    let send_probe = async || {
+        probe_count.fetch_add(1, Relaxed);
+        Ok(Some(answer_with_id(ID)))
     };
-    let requests = join_all((0..500).map(|_| server.along_with(|| server.clone(), ask, async { Ok(()) })));
+    let requests =
+        join_all((0..500).map(|_| server.run_with_probe(|| server.clone(), send_probe, async { Ok(()) })));
     assert!(futures_util::FutureExt::now_or_never(requests).is_some());
     assert!(server.info().is_some());
-    assert_eq!(asked.into_inner(), 1, "the first answer serves the later requests");
+    assert_eq!(probe_count.into_inner(), 1, "the first answer serves the later requests");
 }
 
 #[tokio::test]
-async fn a_question_that_fails_does_not_fail_a_request() {
-    let line = Line::new();
-    line.answer_with(Err(BackendErrorKind::Rejected));
+async fn rejected_probe_does_not_fail_the_request() {
+    let link = FakeLink::new();
+    link.answer_with(Err(BackendErrorKind::Rejected));
     for _ in 0..10 {
-        assert_eq!(line.request(Ok(1)).await, (true, 1), "it is not asked again");
-        assert_eq!(line.uptime(), Err(BackendErrorKind::Rejected));
+        assert_eq!(link.request(Ok(1)).await, (true, 1), "a rejected probe must not be repeated");
+        assert_eq!(link.uptime(), Err(BackendErrorKind::Rejected));
     }
-    line.answer_with(Ok(Some(ID)));
-    line.connect_again();
-    assert!(line.request(Ok(1)).await.0);
-    assert_eq!(line.uptime(), Ok(10));
+    link.answer_with(Ok(Some(ID)));
+    link.reconnect();
+    assert!(link.request(Ok(1)).await.0);
+    assert_eq!(link.uptime(), Ok(10));
 }
 
-/// It may be late, or loading its data.
+/// A server that fails to answer a probe may only be slow or still loading its data, so a later probe can
+/// succeed.
 #[tokio::test]
-async fn a_server_that_does_not_answer_is_asked_until_it_does() {
+async fn unanswered_probe_is_repeated_while_the_uptime_is_needed() {
     for kind in [BackendErrorKind::Transient, BackendErrorKind::Indeterminate] {
-        let line = Line::new();
-        line.answer_with(Err(kind));
+        let link = FakeLink::new();
+        link.answer_with(Err(kind));
         for request in 1..20 {
-            assert_eq!(line.request(Ok(1)).await, (true, request), "{kind}");
-            assert_eq!(line.uptime(), Err(BackendErrorKind::Transient), "{kind}");
+            assert_eq!(link.request(Ok(1)).await, (true, request), "{kind}");
+            assert_eq!(link.uptime(), Err(BackendErrorKind::Transient), "{kind}");
         }
-        line.answer_with(Ok(Some(ID)));
-        assert!(line.request(Ok(1)).await.0);
-        assert_eq!(line.uptime(), Ok(10), "{kind}");
+        link.answer_with(Ok(Some(ID)));
+        assert!(link.request(Ok(1)).await.0);
+        assert_eq!(link.uptime(), Ok(10), "{kind}");
     }
 }
 
 #[tokio::test]
-async fn a_server_that_never_answers_is_hardly_asked_by_requests_that_need_no_uptime() {
-    let line = Line::new();
-    line.answer_with(Err(BackendErrorKind::Indeterminate));
+async fn unanswered_probes_back_off_unless_the_uptime_is_needed() {
+    let link = FakeLink::new();
+    link.answer_with(Err(BackendErrorKind::Indeterminate));
     for _ in 0..1_000 {
-        // It may end the connection.
-        line.connect_again();
-        line.request(Ok(1)).await;
+        // Simulate a server that closes the connection when it is probed. The backoff must survive the
+        // reconnection.
+        link.reconnect();
+        link.request(Ok(1)).await;
     }
-    let asked = line.asked.load(Relaxed);
-    assert!((5..20).contains(&asked), "{asked}");
-    assert_eq!(line.uptime(), Err(BackendErrorKind::Transient));
-    assert_eq!(line.request(Ok(1)).await, (true, asked + 1), "now it is needed");
+    let probe_count = link.probe_count.load(Relaxed);
+    assert!((5..20).contains(&probe_count), "{probe_count}");
+    assert_eq!(link.uptime(), Err(BackendErrorKind::Transient));
+    assert_eq!(
+        link.request(Ok(1)).await,
+        (true, probe_count + 1),
+        "requesting the uptime must reset the backoff"
+    );
 }
 
 #[tokio::test]
-async fn a_question_that_failed_while_connecting_is_repeated() {
-    let line = Line::new();
-    *line.next.lock().unwrap() = Some(line.server().successor());
-    line.answer_with(Err(BackendErrorKind::Indeterminate));
+async fn probe_that_failed_while_connecting_is_repeated() {
+    let link = FakeLink::new();
+    *link.next.lock().unwrap() = Some(link.server().for_next_connection());
+    link.answer_with(Err(BackendErrorKind::Indeterminate));
     let slow = async {
         yield_now().await;
-        line.answer_with(Ok(Some(ID)));
-        line.connect_again();
+        link.answer_with(Ok(Some(ID)));
+        link.reconnect();
         Ok(1)
     };
-    assert_eq!(line.request_that(slow).await, (true, 2));
-    assert_eq!(line.id().as_deref(), Some(ID));
+    assert_eq!(link.run_request(slow).await, (true, 2));
+    assert_eq!(link.id().as_deref(), Some(ID));
 }
 
-/// Otherwise, a server that was away for long would hardly be asked when it is back.
+/// If probes that fail during an outage counted towards the backoff, the server would rarely be probed after
+/// it came back.
 #[tokio::test]
-async fn questions_beside_requests_that_failed_do_not_count() {
-    let line = Line::new();
-    line.answer_with(Err(BackendErrorKind::Indeterminate));
+async fn probes_that_fail_during_an_outage_cause_no_backoff() {
+    let link = FakeLink::new();
+    link.answer_with(Err(BackendErrorKind::Indeterminate));
     for _ in 0..1_000 {
-        assert!(!line.request(Err(BackendErrorKind::Indeterminate)).await.0);
+        assert!(!link.request(Err(BackendErrorKind::Indeterminate)).await.0);
     }
-    line.answer_with(Ok(Some(ID)));
-    assert!(line.request(Ok(1)).await.0);
-    assert_eq!(line.id().as_deref(), Some(ID));
+    link.answer_with(Ok(Some(ID)));
+    assert!(link.request(Ok(1)).await.0);
+    assert_eq!(link.id().as_deref(), Some(ID));
 }
 
-/// Whoever asked may have been dropped, and taken the answer along.
+/// A request that is cancelled never records its probe's result, so the next request must not rely on that
+/// probe.
 #[tokio::test]
-async fn a_request_that_leaves_the_question_to_another_one_asks_in_the_end() {
-    let line = Line::new();
+async fn next_request_probes_again_if_the_probing_request_was_cancelled() {
+    let link = FakeLink::new();
     {
-        let mut first = pin!(line.request_that(std::future::pending()));
+        let mut first = pin!(link.run_request(std::future::pending()));
         assert!(first.as_mut().now_or_never().is_none());
     }
-    assert_eq!(line.asked.load(Relaxed), 1);
-    assert_eq!(line.request(Ok(1)).await, (true, 2));
-    assert_eq!(line.id().as_deref(), Some(ID));
+    assert_eq!(link.probe_count.load(Relaxed), 1);
+    assert_eq!(link.request(Ok(1)).await, (true, 2));
+    assert_eq!(link.id().as_deref(), Some(ID));
 }
 
-/// The server behind a new connection may be another one, or have restarted.
+/// A new connection may lead to a different server, or to the same server after a restart.
 #[tokio::test]
-async fn nothing_is_known_over_a_connection_that_has_not_been_asked() {
-    let line = Line::new();
-    assert!(line.request(Ok(1)).await.0);
-    assert_eq!((line.id().as_deref(), line.uptime()), (Some(ID), Ok(10)));
-    line.connect_again();
-    assert_eq!((line.id(), line.uptime()), (None, Err(BackendErrorKind::Transient)));
-    line.answer_with(Err(BackendErrorKind::Indeterminate));
-    assert!(line.request(Ok(1)).await.0);
-    assert_eq!((line.id(), line.uptime()), (None, Err(BackendErrorKind::Transient)));
+async fn reconnecting_forgets_the_server_identity_and_uptime() {
+    let link = FakeLink::new();
+    assert!(link.request(Ok(1)).await.0);
+    assert_eq!((link.id().as_deref(), link.uptime()), (Some(ID), Ok(10)));
+    link.reconnect();
+    assert_eq!((link.id(), link.uptime()), (None, Err(BackendErrorKind::Transient)));
+    link.answer_with(Err(BackendErrorKind::Indeterminate));
+    assert!(link.request(Ok(1)).await.0);
+    assert_eq!((link.id(), link.uptime()), (None, Err(BackendErrorKind::Transient)));
 }
 
-/// The answer may be that of the server before its restart.
+/// A probe that was in flight during a reconnection may have been answered by the server before it restarted.
 #[tokio::test]
-async fn answer_that_overlaps_a_reconnection_does_not_describe_the_new_connection() {
-    let (line, asked) = (Line::new(), AtomicU32::new(0));
-    let ask = || {
-        let first = asked.fetch_add(1, Relaxed) == 0;
+async fn probe_answer_from_the_old_connection_is_ignored_after_reconnecting() {
+    let (link, probe_count) = (FakeLink::new(), AtomicU32::new(0));
+    let send_probe = || {
+        let first = probe_count.fetch_add(1, Relaxed) == 0;
         if first {
-            line.connect_again();
+            link.reconnect();
         }
-        ready(Ok(first.then(|| answer_of(ID))))
+        ready(Ok(first.then(|| answer_with_id(ID))))
     };
-    // The question is begun before, and answered after.
-    let begun = || async { ask().await };
-    assert!(line.server().along_with(|| line.server(), begun, async { Ok(()) }).await.is_ok());
-    assert_eq!(asked.into_inner(), 2);
-    assert!(line.server().info().is_none());
-    assert_eq!(line.server().uptime(now()).unwrap_err().kind(), BackendErrorKind::Rejected);
+    // Reconnect only when the probe is polled, so that the probe starts on the old connection and finishes
+    // after the reconnection.
+    let lazy_probe = || async { send_probe().await };
+    assert!(link.server().run_with_probe(|| link.server(), lazy_probe, async { Ok(()) }).await.is_ok());
+    assert_eq!(probe_count.into_inner(), 2);
+    assert!(link.server().info().is_none());
+    assert_eq!(link.server().uptime(now()).unwrap_err().kind(), BackendErrorKind::Rejected);
 }
 
-/// The answer to the question of a server that replies so to the script and to a plain `INFO`, as uptime
-/// in whole seconds, and how many commands were sent.
-async fn question(
+/// Probes a fake server that replies with `script` to the probe script, and with `plain` to a plain `INFO`.
+/// An empty string stands for a nil reply. Returns the resulting uptime in whole seconds, and the number of
+/// commands that were sent.
+async fn run_probe(
     script: Result<&str, BackendErrorKind>,
     plain: Result<&str, BackendErrorKind>,
     is_connected: bool,
@@ -252,78 +272,80 @@ async fn question(
         ready(reply.map(read).or_else(failed))
     };
     let (server, keys) = (Arc::<KnownServer>::default(), "a".into());
-    let answer = server.question(&keys, now, || is_connected, send).await;
+    let answer = server.probe(&keys, now, || is_connected, send).await;
     let uptime = |answer: ServerAnswer| answer.uptime(answer.answered).map(|uptime| uptime.as_secs());
     (answer.map(|answer| answer.and_then(uptime)).map_err(|error| error.kind()), sent.into_inner())
 }
 
 #[tokio::test]
-async fn a_plain_question_follows_where_scripts_alone_are_refused() {
+async fn probe_falls_back_to_plain_info_if_the_script_is_refused() {
     use BackendErrorKind::{Indeterminate, Rejected, Transient};
 
-    const TELLS: Result<&str, BackendErrorKind> = Ok("uptime_in_seconds:11");
-    let of_scripts = Ok("refused:ERR This Redis command is not allowed from script");
-    let of_user = Ok("refused:ERR The user executing the script can't run this command or subcommand");
-    assert_eq!(question(TELLS, Err(Rejected), true).await, (Ok(Some(10)), 1));
-    for nothing in [Ok(""), of_user] {
-        assert_eq!(question(nothing, TELLS, true).await, (Ok(None), 1), "{nothing:?}");
+    const REPORTS_UPTIME: Result<&str, BackendErrorKind> = Ok("uptime_in_seconds:11");
+    let denied_in_scripts = Ok("refused:ERR This Redis command is not allowed from script");
+    let denied_to_user = Ok("refused:ERR The user executing the script can't run this command or subcommand");
+    assert_eq!(run_probe(REPORTS_UPTIME, Err(Rejected), true).await, (Ok(Some(10)), 1));
+    for no_details in [Ok(""), denied_to_user] {
+        assert_eq!(run_probe(no_details, REPORTS_UPTIME, true).await, (Ok(None), 1), "{no_details:?}");
     }
-    for refused in [of_scripts, Err(Rejected)] {
-        assert_eq!(question(refused, TELLS, true).await, (Ok(Some(10)), 2), "{refused:?}");
+    for refused in [denied_in_scripts, Err(Rejected)] {
+        assert_eq!(run_probe(refused, REPORTS_UPTIME, true).await, (Ok(Some(10)), 2), "{refused:?}");
         for kind in [Rejected, Indeterminate] {
-            assert_eq!(question(refused, Err(kind), true).await, (Err(kind), 2), "{refused:?}");
+            assert_eq!(run_probe(refused, Err(kind), true).await, (Err(kind), 2), "{refused:?}");
         }
     }
-    assert_eq!(question(Err(Indeterminate), TELLS, true).await, (Err(Indeterminate), 1));
-    // Refused was a new connection, or its login.
-    assert_eq!(question(Err(Rejected), TELLS, false).await, (Err(Transient), 1));
-    assert_eq!(question(of_scripts, Err(Rejected), false).await, (Err(Transient), 2));
+    assert_eq!(run_probe(Err(Indeterminate), REPORTS_UPTIME, true).await, (Err(Indeterminate), 1));
+    // Without a connection, the rejection came from connecting or authenticating, so the probe reports a
+    // transient error.
+    assert_eq!(run_probe(Err(Rejected), REPORTS_UPTIME, false).await, (Err(Transient), 1));
+    assert_eq!(run_probe(denied_in_scripts, Err(Rejected), false).await, (Err(Transient), 2));
 }
 
-/// A proxy may keep the connection while the server restarts.
+/// A server that refuses the probe script is often behind a proxy, which can keep the connection open while
+/// the server restarts. The restart guard therefore needs a fresh uptime for every request.
 #[tokio::test]
-async fn a_server_that_refuses_scripts_is_asked_beside_each_request_of_a_guard() {
-    let (server, asked) = (Arc::<KnownServer>::default(), AtomicU32::new(0));
+async fn restart_guard_probes_with_every_request_when_using_plain_info() {
+    let (server, probe_count) = (Arc::<KnownServer>::default(), AtomicU32::new(0));
     let request = async |seconds: Option<u64>| {
-        let ask = || {
-            asked.fetch_add(1, Relaxed);
+        let send_probe = || {
+            probe_count.fetch_add(1, Relaxed);
             let now = now();
             let text = seconds.map(|seconds| format!("uptime_in_seconds:{seconds}"));
             let answer = text.map(|text| ServerAnswer::parse_plain(text.as_bytes(), now, now));
             ready(answer.map_or_else(|| failed(BackendErrorKind::Indeterminate), |known| Ok(Some(known))))
         };
-        assert!(server.along_with(|| server.clone(), ask, async { Ok(()) }).await.is_ok());
+        assert!(server.run_with_probe(|| server.clone(), send_probe, async { Ok(()) }).await.is_ok());
     };
     let uptime = || server.uptime(now()).map(|uptime| uptime.as_secs()).map_err(|error| error.kind());
     request(Some(100)).await;
     request(Some(100)).await;
-    assert_eq!(asked.load(Relaxed), 1, "nobody needs the uptime");
+    assert_eq!(probe_count.load(Relaxed), 1, "one probe is enough until the uptime is requested");
     assert_eq!(uptime(), Ok(99));
-    for (now, known) in [(100, 99), (3, 2), (101, 2)] {
-        request(Some(now)).await;
-        assert_eq!(uptime(), Ok(known), "{now}");
+    for (reported, expected) in [(100, 99), (3, 2), (101, 2)] {
+        request(Some(reported)).await;
+        assert_eq!(uptime(), Ok(expected), "{reported}");
     }
     request(None).await;
     assert_eq!(uptime(), Err(BackendErrorKind::Transient));
     request(Some(50)).await;
-    assert_eq!((uptime(), asked.into_inner()), (Ok(49), 6));
+    assert_eq!((uptime(), probe_count.into_inner()), (Ok(49), 6));
 }
 
 #[tokio::test]
-async fn a_server_without_a_known_uptime_is_not_asked_again() {
-    let line = Line::new();
-    line.answer_with(Ok(None));
-    assert!(line.request(Ok(1)).await.0);
-    assert_eq!(line.request(Ok(1)).await, (true, 1));
-    assert_eq!(line.uptime(), Err(BackendErrorKind::Rejected));
+async fn server_that_hides_its_uptime_is_not_probed_again() {
+    let link = FakeLink::new();
+    link.answer_with(Ok(None));
+    assert!(link.request(Ok(1)).await.0);
+    assert_eq!(link.request(Ok(1)).await, (true, 1));
+    assert_eq!(link.uptime(), Err(BackendErrorKind::Rejected));
 }
 
 #[test]
-fn what_a_connection_has_revealed_stays_revealed() {
+fn failed_probe_does_not_erase_an_earlier_answer() {
     let server = KnownServer::default();
-    server.known().learn(Ok(Some(ServerAnswer::parse(b"uptime_in_seconds:11", now(), now()))));
+    server.known().record_probe(Ok(Some(ServerAnswer::parse(b"uptime_in_seconds:11", now(), now()))));
     for kind in [BackendErrorKind::Indeterminate, BackendErrorKind::Rejected] {
-        server.known().learn(Err(BackendError::new(kind, "x")));
+        server.known().record_probe(Err(BackendError::new(kind, "x")));
         assert!(server.uptime(now()).is_ok(), "{kind}");
     }
 }

@@ -1,3 +1,6 @@
+//! Tests of the `Watcher` against an in-memory server that imitates `CLIENT TRACKING`. Tokio's clock is
+//! paused, so the tests check timeouts and backoffs without really waiting.
+
 use std::{
     collections::BTreeSet,
     future::{pending, ready},
@@ -8,19 +11,27 @@ use std::{
 use super::*;
 use crate::{TokioRuntime, resources::Resources, runtime::tests::IdleRuntime};
 
-/// A server with keys that are held. It reports the next change of each key that was read.
+/// A mock server. When a key changes after a client has read it, the server sends one invalidation message.
 #[derive(Default)]
 struct Server {
+    /// The keys that currently exist.
     held: Mutex<BTreeSet<String>>,
+    /// The keys that have been read since their last change, and will cause an invalidation at the next
+    /// change.
     tracked: Mutex<BTreeSet<String>>,
     connects: AtomicUsize,
     reads: AtomicUsize,
     closed: AtomicUsize,
-    refuses: Mutex<Option<BackendErrorKind>>,
+    /// If set, connection attempts fail with an error of this kind.
+    connect_error: Mutex<Option<BackendErrorKind>>,
+    /// Whether reads never get a reply.
     hangs: Mutex<bool>,
+    /// The handle of each connection attempt, oldest first.
     reports: Mutex<Vec<Reports>>,
 }
 
+/// A connection to the mock server. Reading the key `forbidden` or `loading` fails with `NOPERM` or
+/// `LOADING`.
 struct Connection(Arc<Server>);
 
 impl TrackedConnection for Connection {
@@ -52,21 +63,23 @@ impl Server {
         Arc::new(server)
     }
 
-    fn watcher(self: &Arc<Self>, reread: Option<Duration>) -> Arc<Watcher> {
+    fn watcher(self: &Arc<Self>, poll_interval: Option<Duration>) -> Arc<Watcher> {
         let server = self.clone();
         let connect = move |reports| -> Connecting {
             server.connects.fetch_add(1, Ordering::Relaxed);
             server.reports.lock().unwrap().push(reports);
-            let refused = server.refuses.lock().unwrap().map(|kind| BackendError::new(kind, "refused"));
+            let refused = server.connect_error.lock().unwrap().map(|kind| BackendError::new(kind, "refused"));
             let connection: Arc<dyn TrackedConnection> = Arc::new(Connection(server.clone()));
             Box::pin(ready(refused.map_or(Ok(connection), Err)))
         };
-        Arc::new(match reread {
-            Some(every) => Watcher::rereading(every, connect),
+        Arc::new(match poll_interval {
+            Some(interval) => Watcher::rereading(interval, connect),
             None => Watcher::new(connect),
         })
     }
 
+    /// Simulates a write that leaves the key in place, such as an extension, by invalidating the key if it is
+    /// tracked.
     fn change(&self, name: &str) {
         if self.tracked.lock().unwrap().remove(name) {
             self.reports().changed(name.as_bytes());
@@ -95,6 +108,7 @@ fn tokio() -> Arc<dyn Runtime> {
     Arc::new(TokioRuntime::current())
 }
 
+/// Watches the space-separated keys in `name` for up to 60 s.
 async fn watch(watcher: &Arc<Watcher>, name: &str) -> Result<(), BackendErrorKind> {
     let names: Resources = name.split(' ').collect();
     let watched = watcher.watch(&tokio(), Watch::new(&names, Duration::from_secs(60))).await;
@@ -106,7 +120,7 @@ async fn sleep(millis: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_watches_share_a_connection_and_the_reading_of_a_key() {
+async fn watches_share_one_connection_and_their_reads() {
     let server = Server::holding(&["a", "b"]);
     let watcher = server.watcher(None);
     let later = async {
@@ -114,7 +128,7 @@ async fn many_watches_share_a_connection_and_the_reading_of_a_key() {
         assert_eq!(server.reads(), 2);
         server.change("a");
         sleep(1_000).await;
-        assert_eq!(server.reads(), 3, "an extension: it is read again, and waited for again");
+        assert_eq!(server.reads(), 3, "a key that changes but stays held must be read once more");
         server.release("a");
         sleep(1_000).await;
         server.release("b");
@@ -128,7 +142,7 @@ async fn many_watches_share_a_connection_and_the_reading_of_a_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dropped_watch_is_forgotten_and_an_idle_connection_is_closed() {
+async fn connection_closes_ten_seconds_after_the_last_watch_is_dropped() {
     let server = Server::holding(&["a"]);
     let watcher = server.watcher(None);
     for _ in 0..3 {
@@ -145,7 +159,7 @@ async fn a_dropped_watch_is_forgotten_and_an_idle_connection_is_closed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watch_ends_at_its_timeout() {
+async fn watch_times_out_if_the_key_stays_held() {
     let watcher = Server::holding(&["a"]).watcher(None);
     let start = tokio::time::Instant::now();
     assert_eq!(watch(&watcher, "a").await, Err(BackendErrorKind::Indeterminate));
@@ -153,25 +167,25 @@ async fn a_watch_ends_at_its_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_refuses_is_asked_again_after_half_a_minute() {
+async fn rejected_connection_is_retried_only_after_thirty_seconds() {
     let server = Server::holding(&[]);
-    *server.refuses.lock().unwrap() = Some(BackendErrorKind::Rejected);
+    *server.connect_error.lock().unwrap() = Some(BackendErrorKind::Rejected);
     let watcher = server.watcher(None);
     for _ in 0..29 {
         assert_eq!(watch(&watcher, "a").await, Err(BackendErrorKind::Rejected));
         sleep(1_000).await;
     }
     assert_eq!(server.connects(), 1);
-    *server.refuses.lock().unwrap() = None;
+    *server.connect_error.lock().unwrap() = None;
     sleep(1_000).await;
     assert_eq!(watch(&watcher, "a").await, Ok(()));
     assert_eq!(server.connects(), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_cannot_be_reached_is_asked_at_a_bounded_rate() {
+async fn reconnects_to_an_unreachable_server_back_off() {
     let server = Server::holding(&[]);
-    *server.refuses.lock().unwrap() = Some(BackendErrorKind::Indeterminate);
+    *server.connect_error.lock().unwrap() = Some(BackendErrorKind::Indeterminate);
     let watcher = server.watcher(None);
     let start = tokio::time::Instant::now();
     for _ in 0..20 {
@@ -182,7 +196,7 @@ async fn a_server_that_cannot_be_reached_is_asked_at_a_bounded_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_connection_ends_its_watches_and_the_next_watch_makes_another() {
+async fn lost_connection_fails_its_watches_and_the_next_watch_reconnects() {
     let server = Server::holding(&["a"]);
     let watcher = server.watcher(None);
     let later = async {
@@ -193,6 +207,7 @@ async fn a_lost_connection_ends_its_watches_and_the_next_watch_makes_another() {
     assert_eq!([one, two], [Err(BackendErrorKind::Indeterminate); 2]);
     let later = async {
         sleep(1_000).await;
+        // A late message from the first connection must not affect the watch on the second connection.
         server.reports.lock().unwrap()[0].lost();
         sleep(1_000).await;
         server.release("a");
@@ -202,7 +217,7 @@ async fn a_lost_connection_ends_its_watches_and_the_next_watch_makes_another() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_server_that_falls_silent_or_cannot_answer_ends_the_connection() {
+async fn read_timeout_or_transient_error_closes_the_connection() {
     let server = Server::holding(&["a"]);
     let watcher = server.watcher(None);
     assert_eq!(watch(&watcher, "loading").await, Err(BackendErrorKind::Transient));
@@ -212,7 +227,7 @@ async fn a_server_that_falls_silent_or_cannot_answer_ends_the_connection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_that_may_not_be_read_ends_its_own_watches_only() {
+async fn denied_read_fails_only_the_watches_of_that_key() {
     let server = Server::holding(&["a"]);
     let watcher = server.watcher(None);
     let later = async {
@@ -224,15 +239,17 @@ async fn a_key_that_may_not_be_read_ends_its_own_watches_only() {
     assert_eq!((watched, server.connects()), (Ok(()), 1));
 }
 
+/// The test deletes two keys without sending their invalidation messages. Without polling, a call to
+/// `all_changed` (as after `FLUSHALL`) ends their watches. With polling, the next poll ends them.
 #[tokio::test(start_paused = true)]
-async fn a_flush_wakes_all_and_a_report_that_is_not_passed_on_is_made_up_for() {
-    for reread in [None, Some(Duration::from_secs(3))] {
+async fn flush_notification_or_polling_detects_deleted_keys() {
+    for poll_interval in [None, Some(Duration::from_secs(3))] {
         let server = Server::holding(&["a", "b", "c"]);
-        let watcher = server.watcher(reread);
+        let watcher = server.watcher(poll_interval);
         let later = async {
             sleep(1_000).await;
             server.held.lock().unwrap().retain(|name| name == "c");
-            if reread.is_none() {
+            if poll_interval.is_none() {
                 server.reports().all_changed();
             }
             sleep(5_000).await;
@@ -245,36 +262,40 @@ async fn a_flush_wakes_all_and_a_report_that_is_not_passed_on_is_made_up_for() {
             (one, two, start.elapsed().as_secs())
         };
         let (watches, other, ()) = tokio::join!(watches, watch(&watcher, "c"), later);
-        assert_eq!(watches, (Ok(()), Ok(()), if reread.is_none() { 1 } else { 3 }));
+        assert_eq!(watches, (Ok(()), Ok(()), if poll_interval.is_none() { 1 } else { 3 }));
         assert_eq!(other, Ok(()));
     }
 }
 
-/// A task that is dropped with its runtime takes its watches with it, and the next watch begins anew.
+/// A runtime that shuts down drops the driver task. All watches must then fail, including those of other
+/// runtimes, and the next watch must start a new driver.
 #[tokio::test(start_paused = true)]
-async fn a_watch_ends_with_the_runtime_of_the_connection() {
+async fn watches_fail_when_the_runtime_drops_the_connection_task() {
     let server = Server::holding(&["a"]);
     let watcher = server.watcher(None);
-    let ended = Arc::new(IdleRuntime::default());
+    let idle_runtime = Arc::new(IdleRuntime::default());
     let names = Resources::from("a");
     let request = Watch::new(&names, Duration::from_secs(60));
-    let on_it: Arc<dyn Runtime> = Arc::new(NoTimers(ended.clone()));
-    let mut first = pin!(watcher.watch(&on_it, request));
-    let begun = poll_fn(|cx| Poll::Ready(first.as_mut().poll(cx).is_pending())).await;
-    assert!(begun);
+    let stalled_runtime: Arc<dyn Runtime> = Arc::new(NoTimers(idle_runtime.clone()));
+    let mut first = pin!(watcher.watch(&stalled_runtime, request));
+    let is_pending = poll_fn(|cx| Poll::Ready(first.as_mut().poll(cx).is_pending())).await;
+    assert!(is_pending);
     let later = async {
         sleep(1_000).await;
-        ended.tasks.lock().unwrap().clear();
+        idle_runtime.tasks.lock().unwrap().clear();
     };
     let first = tokio::time::timeout(Duration::from_secs(100), first);
     let (first, other, ()) = tokio::join!(first, watch(&watcher, "a"), later);
-    assert_eq!(first.expect("an end").unwrap_err().kind(), BackendErrorKind::Indeterminate);
+    assert_eq!(
+        first.expect("the watch should end when the driver task is dropped").unwrap_err().kind(),
+        BackendErrorKind::Indeterminate
+    );
     assert_eq!(other, Err(BackendErrorKind::Indeterminate));
     server.release("a");
     assert_eq!(watch(&watcher, "a").await, Ok(()));
 }
 
-/// Keeps its tasks, and its timers never fire.
+/// A runtime that stores spawned tasks without running them, and whose timers never fire.
 #[derive(Debug)]
 struct NoTimers(Arc<IdleRuntime>);
 

@@ -1,9 +1,10 @@
 //! Removes the keys of an attempt whose caller has stopped polling it without dropping it.
 //!
-//! This happens, for example, in a `select!` while another branch runs for a long time. The attempt's keys would
-//! then block all other clients until their TTL expires. To detect it, the round's timer does not wake the caller
-//! directly. It wakes [`Shared`], which wakes the caller and checks shortly afterwards whether the caller has
-//! polled. If it has not, the attempt is abandoned and its keys are released.
+//! This happens, for example, in a `select!` while another branch runs for a long time. The attempt's keys
+//! would then block all other clients until their TTL expires. To detect such an attempt, the round's timer
+//! does not wake the caller directly. It wakes [`Shared`], which wakes the caller and checks shortly
+//! afterwards whether the caller has polled. If the caller has not, the attempt is abandoned and its keys are
+//! released.
 
 use std::{
     mem,
@@ -26,7 +27,8 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    pub(super) fn has_polled(&mut self) {
+    /// Records that the task has polled the round, so that the round is not abandoned.
+    pub(super) fn mark_polled(&mut self) {
         self.is_overdue = false;
     }
 }
@@ -34,11 +36,11 @@ impl Caller {
 impl Shared {
     /// Records that the round is being polled, and returns the waker to register with its timer.
     ///
-    /// Only an attempt to acquire or take over a lock can be abandoned, and only while it has a caller. For all
-    /// other rounds, the timer wakes the polling task directly.
+    /// Only an attempt to acquire or take over a lock can be abandoned, and only while it has a caller. For
+    /// all other rounds, the timer wakes the polling task directly.
     pub(super) fn timeout_waker(self: &Arc<Self>, cx: &Context<'_>) -> Waker {
         let mut state = self.state();
-        state.caller.has_polled();
+        state.caller.mark_polled();
         let is_attempt =
             matches!(self.request.action, Action::Acquire(..) | Action::Raise(_) | Action::Replace(..));
         if !is_attempt || state.background.is_some() {
@@ -51,8 +53,8 @@ impl Shared {
         Waker::from(self.clone())
     }
 
-    /// Stops watching the caller when the round moves to the background. Keeping the caller's waker would keep
-    /// the memory of its task alive.
+    /// Stops watching the caller when the round moves to the background. Keeping the caller's waker would
+    /// keep the memory of its task alive.
     pub(super) fn forget_caller(&self) {
         let caller = mem::take(&mut self.state().caller);
         // Dropping a waker runs code outside this library, so it happens after the mutex has been released.

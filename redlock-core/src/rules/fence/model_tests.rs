@@ -1,26 +1,31 @@
-//! Every run of a few fenced rounds on a few nodes, with the decisions of the code itself: what the nodes
-//! count is `count` and `limit`, and what the clients conclude is `after_grants` and `RaiseTally`.
+//! A model checker for fencing tokens, which explores every interleaving of a few attempts on a few nodes.
+//! The model calls the real code for its decisions: nodes use `next_counter` and `cap_proposal`, and clients
+//! use `after_grants` and `RaiseTally`.
 //!
-//! No two tokens of one resource may be the same, and a round that starts after another one is done must have
-//! the higher token: while keys vanish at any time, and requests and replies are lost, late, repeated and
-//! reordered. Beside the code as it is, there are deliberate errors of clients and nodes: each must be found.
+//! It checks two properties for each resource. No two attempts get the same fencing token, and an attempt
+//! that starts after another attempt has finished gets a higher fencing token. Both must hold even though
+//! keys can vanish at any time, and messages can be lost, delayed, duplicated or reordered. To show that the
+//! checker can find bugs, other tests inject deliberate bugs (*deviations*) and expect a violation.
 //!
-//! The unit tests run small models. The large ones are for a release build, and take some minutes and less
-//! than 6 GB:
+//! Small models run with the unit tests. The large models need a release build, several minutes and up to 6
+//! GB of memory:
 //!
 //! ```text
 //! cargo test --release -p redlock-core --lib fence::model_tests -- --ignored --nocapture --test-threads 1
 //! ```
 //!
-//! What covers more than it seems:
+//! These simplifications keep the number of states small without hiding any behavior:
 //!
-//! * Each attempt is a client of its own, with a value of its own, and may start at any time. So two clients
-//!   that acquire twice are among four attempts.
-//! * A client decides with any part of the replies that there are. So a step in which a reply arrives is not
-//!   needed, nor one in which it is lost. A request that is lost is one that is never executed.
-//! * A key may vanish at any time, so nothing rests on mutual exclusion, and there are no releases. Where a
-//!   key vanishes no sooner than it is granted again, its holder can only do more. One model checks this.
-//! * Nodes have no names, nor have attempts that want the same: states that differ in nothing else are one.
+//! * Each attempt acts as a separate client with its own lock token, and can start at any time. A model with
+//!   four attempts therefore also covers two clients that each acquire twice.
+//! * A client can decide on any subset of the replies that the nodes have sent, so the model needs no steps
+//!   for delivering or losing a reply. A lost request is simply a request that a node never executes.
+//! * A key can vanish at any time, so the result does not depend on mutual exclusion, and the model needs no
+//!   releases. Most configurations remove a key only when the node grants it again, because keeping the key
+//!   longer only gives its holder more possible steps. The configurations with `keys_vanish_in_steps` check
+//!   this shortcut.
+//! * Nodes are interchangeable, and so are attempts that want the same resources. States that differ only in
+//!   their order count as one state.
 
 use std::mem;
 
@@ -34,8 +39,8 @@ use self::{
 mod clients;
 mod deviations;
 mod explorer;
+mod guarantees;
 mod nodes;
-mod promises;
 mod setup;
 mod state;
 
@@ -44,33 +49,36 @@ struct Fencing<const N: usize, const A: usize> {
     setup: Setup<A>,
 }
 
-/// What a configuration has to show.
+/// The result that a test expects from exploring a configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Expected {
-    /// All tokens are unique and in order, and all attempts can finish, some in one trip, some in more.
+    /// The search visits every state, and all fencing tokens are unique and in order. The search must also
+    /// find that all attempts can finish, and that an attempt can take either one round trip or several.
     Holds,
-    /// As `Holds`, as far as the search goes.
+    /// The search finds no violation, but may stop at its state limit. It must still find the successful
+    /// attempts that `Holds` requires.
     HoldsSoFar,
-    /// The model finds an error.
+    /// The search finds a fencing token that is duplicated or out of order.
     Breaks,
 }
 
 impl<const N: usize, const A: usize> Model for Fencing<N, A> {
     type State = State<N, A>;
 
-    fn first_states(&self) -> Vec<Self::State> {
+    fn initial_states(&self) -> Vec<Self::State> {
         let used = self.setup.wants.iter().fold(0, |all, wants| all | wants);
         let now = u8::from(matches!(self.setup.clocks, Clocks::Skewed { .. }));
         let mut states = vec![State::new([[0; RESOURCES]; N], now)];
         for (node, resource) in (0..N).flat_map(|node| resources(used).map(move |which| (node, which))) {
-            let with = |mut state: Self::State, counter| {
+            let with_counter = |mut state: Self::State, counter| {
                 state.nodes[node].counters[resource] = counter;
                 state.nodes[node].saved[resource] = counter;
                 state
             };
             let counters = 0..=self.setup.first_counters;
-            states =
-                counters.flat_map(|counter| states.iter().map(move |state| with(*state, counter))).collect();
+            states = counters
+                .flat_map(|counter| states.iter().map(move |state| with_counter(*state, counter)))
+                .collect();
         }
         states
     }
@@ -83,20 +91,22 @@ impl<const N: usize, const A: usize> Model for Fencing<N, A> {
             next.now += 1;
             for node in next.nodes.iter_mut().filter(|node| node.guarded_until <= next.now) {
                 node.guarded_until = 0;
-                for with in &mut node.with {
-                    mem::take(&mut with.unripe).iter().for_each(|reply| with.replies.note(reply));
+                for exchange in &mut node.exchanges {
+                    mem::take(&mut exchange.guarded_replies)
+                        .iter()
+                        .for_each(|reply| exchange.replies.record(reply));
                 }
             }
             into.push((("a tick", next.now.into()), next));
         }
         for attempt in 0..A {
-            self.act(state, attempt, into);
-            (0..N).for_each(|node| self.serve(state, node, attempt, into));
+            self.add_client_steps(state, attempt, into);
+            (0..N).for_each(|node| self.add_node_steps(state, node, attempt, into));
         }
-        (0..N).for_each(|node| self.befall(state, node, into));
+        (0..N).for_each(|node| self.add_fault_steps(state, node, into));
     }
 
-    fn representative(&self, state: &Self::State) -> Self::State {
+    fn canonical(&self, state: &Self::State) -> Self::State {
         state.sorted(self.setup.wants.iter().all(|wants| *wants == self.setup.wants[0]))
     }
 
@@ -106,30 +116,31 @@ impl<const N: usize, const A: usize> Model for Fencing<N, A> {
             if state.attempts[one].out_of_order {
                 return Some("out of order");
             }
-            let has_the_same = |other: usize| state.attempts[one].token == state.attempts[other].token;
-            if (0..one).filter(done).any(|other| self.are_rivals(one, other) && has_the_same(other)) {
+            let has_same_token = |other: usize| state.attempts[one].token == state.attempts[other].token;
+            if (0..one).filter(done).any(|other| self.share_a_resource(one, other) && has_same_token(other)) {
                 return Some("the same token twice");
             }
         }
         None
     }
 
-    /// Bit 0: every attempt is done, and as many nodes as may have lost data. Bits 1 and 2: some attempt has
-    /// its token after one trip, and after more.
+    /// Returns flags that show that the model makes progress. Bit 0 is set if every attempt has finished and
+    /// all permitted data losses have happened. Bit 1 is set if an attempt got its fencing token in one round
+    /// trip, and bit 2 if an attempt needed more round trips.
     fn witnesses(&self, state: &Self::State) -> u8 {
         let done = || state.attempts.iter().filter(|attempt| attempt.phase == Phase::Done);
         let all_done = done().count() == A && state.losses == self.setup.losses;
-        done().fold(u8::from(all_done), |seen, attempt| seen | 1 << attempt.trips.min(2))
+        done().fold(u8::from(all_done), |seen, attempt| seen | 1 << attempt.round_trips.min(2))
     }
 }
 
 impl<const N: usize, const A: usize> Fencing<N, A> {
-    /// Explores at most so many states of each configuration, prints a line, and panics unless the result is
-    /// the expected one.
+    /// Explores up to `max_states` states of each configuration and prints a summary. Panics if the result is
+    /// not `expected`.
     #[allow(clippy::print_stdout)]
-    fn check(most: usize, expected: Expected, setups: &[Setup<A>]) {
+    fn check(max_states: usize, expected: Expected, setups: &[Setup<A>]) {
         for setup in setups {
-            let explored = explore(&Self { setup: *setup }, most);
+            let explored = explore(&Self { setup: *setup }, max_states);
             println!("{N} nodes, {:?} after {} states: {setup:?}", explored.end, explored.states);
             let is_expected = match explored.end {
                 End::Holds => expected != Expected::Breaks,
@@ -139,24 +150,25 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
             assert!(is_expected, "{expected:?} is wrong: {setup:?}\n{}", explored.path.join("\n"));
             assert!(
                 expected == Expected::Breaks || explored.witnesses == 0b111,
-                "too little happens: {setup:?}"
+                "the search did not reach all the expected kinds of success: {setup:?}"
             );
         }
     }
 
+    /// Returns whether this configuration injects the given deliberate bug.
     fn deviates(&self, deviation: Deviation) -> bool {
         self.setup.deviation == Some(deviation)
     }
 
-    /// Whether two attempts have a resource in common.
-    fn are_rivals(&self, one: usize, other: usize) -> bool {
+    /// Returns whether two attempts want at least one resource in common.
+    fn share_a_resource(&self, one: usize, other: usize) -> bool {
         self.setup.wants[one] & self.setup.wants[other] != 0
     }
 }
 
-/// The states of a model for the unit tests.
+/// The state limit for the models that run with the ordinary unit tests.
 const SMALL: usize = 1_000_000;
-/// The states of a large model, of which each has to end within them.
+/// The state limit for large models, which must be explored completely within this limit.
 const LARGE: usize = 150_000_000;
-/// How far models are explored that no search finishes soon.
+/// The state limit for models that are too big to explore completely. The search stops at this limit.
 const HUGE: usize = 5_000_000;

@@ -1,4 +1,6 @@
-//! Values on runtimes, one for each.
+//! Stores one value for each tokio runtime, on behalf of `PerRuntime`. A value must be dropped when its
+//! runtime shuts down, but a runtime's handle offers no notification of that event. Each entry therefore
+//! spawns a task that never completes, and that removes the entry when the runtime drops the task.
 
 use std::{
     future::pending,
@@ -10,25 +12,27 @@ use tokio::{
     task::AbortHandle,
 };
 
-use super::has_threads;
+use super::is_multi_thread;
 
-/// Values by their runtime; each is dropped with its runtime.
-pub(in crate::runtime) struct Own<T> {
+/// A map from tokio runtimes to values. Each value is removed when its runtime shuts down.
+pub(in crate::runtime) struct RuntimeValues<T> {
     values: Arc<Values<T>>,
 }
 
-/// A process has few runtimes, and every request looks for its own: to compare a few takes less than a hash.
+/// The list of entries. Every request looks up its runtime here, and a process has so few runtimes that a
+/// linear search is faster than hashing.
 type Values<T> = Mutex<Vec<Entry<T>>>;
 
 struct Entry<T> {
     runtime: Id,
-    has_threads: bool,
+    is_multi_thread: bool,
     value: Arc<T>,
-    /// The task that notices the end of the runtime, once it has started. It ends with the entry.
-    watch: Option<AbortHandle>,
+    /// The task that removes this entry when the runtime shuts down, or `None` until that task has been
+    /// spawned. Dropping the entry aborts the task.
+    cleanup_task: Option<AbortHandle>,
 }
 
-impl<T: Send + Sync + 'static> Own<T> {
+impl<T: Send + Sync + 'static> RuntimeValues<T> {
     pub(in crate::runtime) fn new() -> Self {
         Self { values: Arc::default() }
     }
@@ -40,33 +44,34 @@ impl<T: Send + Sync + 'static> Own<T> {
         make: impl FnOnce() -> T,
         may_borrow: fn() -> bool,
     ) -> Option<Arc<T>> {
-        let Ok(here) = Handle::try_current() else {
+        let Ok(current) = Handle::try_current() else {
             if !may_borrow() {
                 return None;
             }
             let values = lock(&self.values);
-            let lent = values.iter().find(|entry| entry.has_threads);
-            return lent.map(|entry| entry.value.clone());
+            let borrowed = values.iter().find(|entry| entry.is_multi_thread);
+            return borrowed.map(|entry| entry.value.clone());
         };
-        let id = here.id();
+        let id = current.id();
         let value = {
             let mut values = lock(&self.values);
             if let Some(entry) = values.iter().find(|entry| entry.runtime == id) {
                 return Some(entry.value.clone());
             }
             let value = Arc::new(make());
-            let has_threads = has_threads(&here);
-            values.push(Entry { runtime: id, has_threads, value: value.clone(), watch: None });
+            let is_multi_thread = is_multi_thread(&current);
+            values.push(Entry { runtime: id, is_multi_thread, value: value.clone(), cleanup_task: None });
             value
         };
-        let leaving = Leaving { values: Arc::downgrade(&self.values), id };
-        // A runtime that is being shut down drops the task on the spot, and that takes the lock.
-        let watch = here.spawn(async move {
-            let _leaving = leaving;
+        let guard = RemoveOnDrop { values: Arc::downgrade(&self.values), id };
+        // The mutex must be unlocked here. A runtime that is shutting down drops the new task immediately,
+        // and the guard's destructor locks the mutex.
+        let cleanup_task = current.spawn(async move {
+            let _guard = guard;
             pending::<()>().await;
         });
         if let Some(entry) = lock(&self.values).iter_mut().find(|entry| entry.runtime == id) {
-            entry.watch = Some(watch.abort_handle());
+            entry.cleanup_task = Some(cleanup_task.abort_handle());
         }
         Some(value)
     }
@@ -74,28 +79,29 @@ impl<T: Send + Sync + 'static> Own<T> {
 
 impl<T> Drop for Entry<T> {
     fn drop(&mut self) {
-        if let Some(watch) = &self.watch {
-            watch.abort();
+        if let Some(cleanup_task) = &self.cleanup_task {
+            cleanup_task.abort();
         }
     }
 }
 
-/// Removes the value of a runtime when it is dropped, at the end of the runtime.
-struct Leaving<T> {
+/// A guard that removes a runtime's entry when it is dropped. A task on that runtime owns the guard, so the
+/// guard is dropped when the runtime shuts down.
+struct RemoveOnDrop<T> {
     values: Weak<Values<T>>,
     id: Id,
 }
 
-impl<T> Drop for Leaving<T> {
+impl<T> Drop for RemoveOnDrop<T> {
     fn drop(&mut self) {
         if let Some(values) = self.values.upgrade() {
-            let gone = {
+            let removed = {
                 let mut values = lock(&values);
                 let position = values.iter().position(|entry| entry.runtime == self.id);
                 position.map(|position| values.swap_remove(position))
             };
-            // Outside of the lock, as its destructor may be anyone's.
-            drop(gone);
+            // Drop the value after unlocking the mutex, because its destructor can run arbitrary code.
+            drop(removed);
         }
     }
 }
@@ -115,52 +121,57 @@ mod tests {
 
     use crate::PerRuntime;
 
-    fn driven() -> Runtime {
+    fn current_thread() -> Runtime {
         Builder::new_current_thread().build().unwrap()
     }
 
-    fn with_threads() -> Runtime {
+    fn multi_thread() -> Runtime {
         Builder::new_multi_thread().worker_threads(1).build().unwrap()
     }
 
-    /// Values that are numbers, in the order in which they are made.
-    fn numbers() -> impl Fn() -> usize {
+    /// Returns a factory that produces 0, 1, 2 and so on, so that a test can tell the values apart.
+    fn counting_factory() -> impl Fn() -> usize {
         let made = AtomicUsize::new(0);
         move || made.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn number(runtime: &Runtime, values: &PerRuntime<usize>) -> usize {
+    /// Returns the value that a caller on `runtime` gets.
+    fn value_on(runtime: &Runtime, values: &PerRuntime<usize>) -> usize {
         let _inside = runtime.enter();
         *values.get()
     }
 
     #[test]
-    fn each_runtime_has_its_own_and_takes_it_away() {
-        for first in [driven(), with_threads()] {
-            let second = driven();
-            let values = PerRuntime::new(numbers());
-            assert_eq!([&first, &second, &first].map(|runtime| number(runtime, &values)), [0, 1, 0]);
+    fn each_runtime_gets_its_own_value_until_it_shuts_down() {
+        for first in [current_thread(), multi_thread()] {
+            let second = current_thread();
+            let values = PerRuntime::new(counting_factory());
+            assert_eq!([&first, &second, &first].map(|runtime| value_on(runtime, &values)), [0, 1, 0]);
             let held = {
                 let _inside = first.enter();
                 values.get()
             };
             drop(first);
-            assert_eq!(Arc::strong_count(&held), 1, "it goes away with its runtime");
-            assert_eq!(number(&second, &values), 1);
+            assert_eq!(Arc::strong_count(&held), 1, "the value must be removed when its runtime shuts down");
+            assert_eq!(value_on(&second, &values), 1);
 
             assert_eq!(second.metrics().num_alive_tasks(), 1);
             drop(values);
             second.block_on(async { tokio::task::yield_now().await });
-            assert_eq!(second.metrics().num_alive_tasks(), 0, "a task is left");
+            assert_eq!(
+                second.metrics().num_alive_tasks(),
+                0,
+                "dropping the container must end its cleanup task"
+            );
         }
     }
 
     #[test]
-    fn a_thread_outside_gets_that_of_a_runtime_with_threads_or_its_own() {
-        let (driven, with_threads) = (driven(), with_threads());
+    fn caller_outside_tokio_borrows_a_multi_thread_value_only_if_allowed() {
+        let (current_thread, multi_thread) = (current_thread(), multi_thread());
         for (may_borrow, outside) in [((|| true) as fn() -> bool, 1), (|| false, 2)] {
-            let values = PerRuntime::new(numbers());
-            assert_eq!([&driven, &with_threads].map(|runtime| number(runtime, &values)), [0, 1]);
+            let values = PerRuntime::new(counting_factory());
+            assert_eq!([&current_thread, &multi_thread].map(|runtime| value_on(runtime, &values)), [0, 1]);
             assert_eq!(*values.get_or_borrow(may_borrow), outside);
         }
     }

@@ -1,15 +1,20 @@
-//! Metrics by keys that are made once, and how a recorder is told.
+//! Helpers that update a metric by its key. Keys are built in advance, so that an update does not have to
+//! build its labels again. Each update looks up the metric in the current recorder.
 
 use std::{borrow::Cow, time::Duration};
 
 use metrics::{Key, Label, Level, Metadata, with_recorder};
 
-/// A metric with one more label of a few values: a key for each.
+/// The keys of a metric that is broken down by one label, such as `outcome`, with a key for each expected
+/// value of that label.
 #[derive(Debug)]
 pub(super) struct Family {
     name: &'static str,
+    /// The name of the label that distinguishes the keys.
     label: &'static str,
-    labels: Vec<Label>,
+    /// The labels that all of the keys have in common.
+    common_labels: Vec<Label>,
+    /// Each expected value of `label`, with its key.
     keys: Vec<(&'static str, Key)>,
 }
 
@@ -18,47 +23,50 @@ impl Family {
         name: &'static str,
         label: &'static str,
         values: &[&'static str],
-        labels: &[Label],
+        common_labels: &[Label],
     ) -> Self {
-        let mut family = Self { name, label, labels: labels.to_vec(), keys: Vec::new() };
+        let mut family = Self { name, label, common_labels: common_labels.to_vec(), keys: Vec::new() };
         family.keys = values.iter().map(|value| (*value, family.new_key(value))).collect();
         family
     }
 
-    /// Counts zero of each value.
-    pub(super) fn show_zero(&self) {
-        self.keys.iter().for_each(|(_, key)| count(key, 0));
+    /// Adds zero to the counter for each expected value, so that exporters list it before its first
+    /// increment.
+    pub(super) fn publish_zeros(&self) {
+        self.keys.iter().for_each(|(_, key)| add_to_counter(key, 0));
     }
 
+    /// Adds one to the counter whose label has this `value`.
     pub(super) fn count(&self, value: &'static str) {
-        count(&self.key(value), 1);
+        add_to_counter(&self.key(value), 1);
     }
 
+    /// Returns the key for a label value. If the value was not passed to `new`, the key is built on demand.
     pub(super) fn key(&self, value: &'static str) -> Cow<'_, Key> {
         let known = self.keys.iter().find(|(known, _)| *known == value);
         known.map_or_else(|| Cow::Owned(self.new_key(value)), |(_, key)| Cow::Borrowed(key))
     }
 
     fn new_key(&self, value: &'static str) -> Key {
-        let mut labels = self.labels.clone();
+        let mut labels = self.common_labels.clone();
         labels.push(Label::from_static_parts(self.label, value));
         Key::from_parts(self.name, labels)
     }
 }
 
-pub(super) fn count(counter: &Key, number: u64) {
-    with_recorder(|recorder| recorder.register_counter(counter, &METADATA).increment(number));
+pub(super) fn add_to_counter(counter: &Key, amount: u64) {
+    with_recorder(|recorder| recorder.register_counter(counter, &METADATA).increment(amount));
 }
 
-pub(super) fn observe(histogram: &Key, duration: Duration) {
+pub(super) fn record_duration(histogram: &Key, duration: Duration) {
     with_recorder(|recorder| recorder.register_histogram(histogram, &METADATA).record(duration));
 }
 
-pub(super) fn change(gauge: &Key, by: f64) {
-    with_recorder(|recorder| recorder.register_gauge(gauge, &METADATA).increment(by));
+pub(super) fn add_to_gauge(gauge: &Key, delta: f64) {
+    with_recorder(|recorder| recorder.register_gauge(gauge, &METADATA).increment(delta));
 }
 
-pub(super) fn show(gauge: &Key, value: f64) {
+pub(super) fn set_gauge(gauge: &Key, value: f64) {
     with_recorder(|recorder| recorder.register_gauge(gauge, &METADATA).set(value));
 }
 

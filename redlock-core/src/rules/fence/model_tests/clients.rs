@@ -1,4 +1,6 @@
-//! What a client does: with any part of the replies that there are until now, it decides as the lock does.
+//! The steps that a client can take in the fencing model. A client starts an attempt, and then either
+//! finishes with a fencing token or sends a raise. It decides with the library's real functions. To cover
+//! lost and delayed replies, the model tries every subset of the replies that the nodes have sent so far.
 
 use std::{iter::repeat_n, num::NonZeroU64};
 
@@ -10,13 +12,18 @@ use super::{
     state::{Attempt, Node, Phase, State},
 };
 use crate::rules::{
-    fence::{AfterGrants, RaiseTally, Raised, after_grants},
+    fence::{AfterGrants, RaiseDecision, RaiseTally, after_grants},
     quorum::quorum,
 };
 
 impl<const N: usize, const A: usize> Fencing<N, A> {
-    /// Everything that an attempt may do.
-    pub(super) fn act(&self, state: &State<N, A>, attempt: usize, into: &mut Steps<State<N, A>>) {
+    /// Adds a step to `into` for each action that the attempt can take in `state`.
+    pub(super) fn add_client_steps(
+        &self,
+        state: &State<N, A>,
+        attempt: usize,
+        into: &mut Steps<State<N, A>>,
+    ) {
         let Attempt { phase, token, floor, .. } = state.attempts[attempt];
         if phase == Phase::Idle {
             return self.start(state, attempt, into);
@@ -30,7 +37,7 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         if !self.has_time(state, attempt) {
             return;
         }
-        let (decisions, error) = match phase {
+        let (decisions, skips_raise) = match phase {
             Phase::Acquiring => (self.after_grants(state, attempt), Deviation::RaiseIsLeftOut),
             Phase::Raising => (self.after_raises(state, attempt), Deviation::HigherIsTheToken),
             Phase::Idle | Phase::Done => return,
@@ -39,14 +46,14 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
             let mut next = *state;
             let (AfterGrants::Done(number) | AfterGrants::Raise(number)) = decision;
             let number = number.get() as u32;
-            if matches!(decision, AfterGrants::Done(_)) || self.deviates(error) {
+            if matches!(decision, AfterGrants::Done(_)) || self.deviates(skips_raise) {
                 self.finish(&mut next, attempt, number);
             } else if next.attempts[attempt].begin_raise(number) {
                 next.forget_replies(attempt);
                 if phase == Phase::Raising && self.deviates(Deviation::OldAcknowledgementsCount) {
                     for (node, old) in next.nodes.iter_mut().zip(&state.nodes) {
-                        if old.with[attempt].replies.iter().any(|reply| reply == token) {
-                            node.with[attempt].replies.note(number);
+                        if old.exchanges[attempt].replies.iter().any(|reply| reply == token) {
+                            node.exchanges[attempt].replies.record(number);
                         }
                     }
                 }
@@ -57,9 +64,11 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         }
     }
 
+    /// Adds a step that starts the attempt for each proposal that the client's clock could produce.
     fn start(&self, state: &State<N, A>, attempt: usize, into: &mut Steps<State<N, A>>) {
         let proposals = match self.setup.clocks {
-            // Chosen at each node.
+            // This is a placeholder. In models without time, each node picks the proposal when it grants the
+            // lock.
             Clocks::Any(_) => vec![0],
             Clocks::Skewed { skews, .. } => {
                 skews.iter().map(|skew| u32::from(state.now.saturating_add_signed(*skew)) * TICK).collect()
@@ -72,13 +81,14 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
                 proposal,
                 floor: self.floor(state, attempt),
                 started: if self.setup.patience.is_some() { state.now } else { 0 },
-                trips: 1,
+                round_trips: 1,
                 ..state.attempts[attempt]
             };
             into.push((("acquires", proposal), next));
         }
     }
 
+    /// Returns every decision that the client can reach from the grants that the nodes have sent so far.
     fn after_grants(&self, state: &State<N, A>, attempt: usize) -> Vec<AfterGrants> {
         let quorum = self.quorum_unless(Deviation::OneGrantIsAQuorum);
         let votes = if self.deviates(Deviation::OneNodeVotesTwice) { 2 } else { 1 };
@@ -88,7 +98,9 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         })
     }
 
-    /// An attempt whose raise has failed can do nothing more, but what it has sent may still arrive.
+    /// Returns every decision that the client can reach from the replies to its current raise. A failed raise
+    /// produces no decision, because the client simply stops. The nodes can still execute the requests that
+    /// it has sent.
     fn after_raises(&self, state: &State<N, A>, attempt: usize) -> Vec<AfterGrants> {
         let Some(to) = number(state.attempts[attempt].token) else { return Vec::new() };
         let quorum = self.quorum_unless(Deviation::OneRaiseIsAQuorum);
@@ -99,13 +111,14 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
                 .iter()
                 .for_each(|reply| tally.count(if acknowledges { reply.and(Some(to)) } else { *reply }));
             match tally.decision() {
-                Raised::Done(token) => Some(AfterGrants::Done(token)),
-                Raised::Again(higher) => Some(AfterGrants::Raise(higher)),
-                Raised::Open | Raised::Failed => None,
+                RaiseDecision::Done(token) => Some(AfterGrants::Done(token)),
+                RaiseDecision::Again(higher) => Some(AfterGrants::Raise(higher)),
+                RaiseDecision::Open | RaiseDecision::Failed => None,
             }
         })
     }
 
+    /// Completes the attempt with the fencing token `token`, and records whether that token is out of order.
     fn finish(&self, state: &mut State<N, A>, attempt: usize, token: u32) {
         let done = &mut state.attempts[attempt];
         let out_of_order = token <= done.floor;
@@ -116,25 +129,30 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         state.forget_replies(attempt);
     }
 
-    /// The highest token that is complete, of attempts that share a resource.
+    /// Returns the highest fencing token among the finished attempts that share a resource with `attempt`, or
+    /// 0 if there is none.
     fn floor(&self, state: &State<N, A>, attempt: usize) -> u32 {
         let done = (0..A).filter(|other| state.attempts[*other].phase == Phase::Done);
-        let rivals = done.filter(|other| self.are_rivals(attempt, *other));
-        rivals.map(|other| state.attempts[other].token).max().unwrap_or(0)
+        let competing = done.filter(|other| self.share_a_resource(attempt, *other));
+        competing.map(|other| state.attempts[other].token).max().unwrap_or(0)
     }
 
+    /// Returns whether the attempt's deadline still allows it to act on replies.
     fn has_time(&self, state: &State<N, A>, attempt: usize) -> bool {
         let took = state.now - state.attempts[attempt].started;
         let in_time = self.setup.patience.is_none_or(|patience| took <= patience);
         in_time || self.deviates(Deviation::DeadlineIsIgnored)
     }
 
+    /// Returns the configured quorum, or 1 if the bug `one_is_enough` is injected.
     fn quorum_unless(&self, one_is_enough: Deviation) -> usize {
         if self.deviates(one_is_enough) { 1 } else { self.setup.quorum.unwrap_or_else(|| quorum(N)) }
     }
 }
 
-/// What a client may decide, as it has one of the replies of each node, or none yet, or the node `may_fail`.
+/// Returns the distinct results of `decide` over all combinations of replies that the client could have
+/// received. Each node contributes one of its replies or no reply. If `may_fail` is set, a node can also
+/// contribute a failure, which is passed as `None`.
 fn decisions<const A: usize>(
     nodes: &[Node<A>],
     attempt: usize,
@@ -142,13 +160,20 @@ fn decisions<const A: usize>(
     decide: impl Fn(&[Option<NonZeroU64>]) -> Option<AfterGrants>,
 ) -> Vec<AfterGrants> {
     let mut decisions = Vec::new();
-    choose(nodes, attempt, may_fail, &mut Vec::with_capacity(nodes.len()), &mut |replies| {
-        decisions.extend(decide(replies).filter(|decision| !decisions.contains(decision)));
-    });
+    for_each_reply_combination(
+        nodes,
+        attempt,
+        may_fail,
+        &mut Vec::with_capacity(nodes.len()),
+        &mut |replies| {
+            decisions.extend(decide(replies).filter(|decision| !decisions.contains(decision)));
+        },
+    );
     decisions
 }
 
-fn choose<const A: usize>(
+/// Calls `decide` with every way of extending `chosen` by at most one reply from each of the `nodes`.
+fn for_each_reply_combination<const A: usize>(
     nodes: &[Node<A>],
     attempt: usize,
     may_fail: bool,
@@ -156,10 +181,10 @@ fn choose<const A: usize>(
     decide: &mut impl FnMut(&[Option<NonZeroU64>]),
 ) {
     let [node, others @ ..] = nodes else { return decide(chosen) };
-    choose(others, attempt, may_fail, chosen, decide);
-    for reply in node.with[attempt].replies.iter().map(number).chain(may_fail.then_some(None)) {
+    for_each_reply_combination(others, attempt, may_fail, chosen, decide);
+    for reply in node.exchanges[attempt].replies.iter().map(number).chain(may_fail.then_some(None)) {
         chosen.push(reply);
-        choose(others, attempt, may_fail, chosen, decide);
+        for_each_reply_combination(others, attempt, may_fail, chosen, decide);
         chosen.pop();
     }
 }

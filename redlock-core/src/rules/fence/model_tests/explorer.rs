@@ -1,4 +1,6 @@
-//! Depth-first search through every state of a model. Of a state that it has left it keeps a fingerprint.
+//! A generic model checker that runs a depth-first search through every reachable state of a [`Model`]. The
+//! search stops at the first state that violates the model's properties, or when it reaches a state limit. To
+//! save memory, it remembers only a 64-bit hash of each state that it has visited.
 
 use std::{
     collections::HashSet,
@@ -6,63 +8,72 @@ use std::{
     hash::{BuildHasher as _, BuildHasherDefault, Hash, Hasher},
 };
 
-/// States, the steps between them, and what may not happen.
+/// A state machine, together with the properties that all of its reachable states must have.
 pub(super) trait Model {
     type State: Copy + Hash + fmt::Debug;
 
-    fn first_states(&self) -> Vec<Self::State>;
+    fn initial_states(&self) -> Vec<Self::State>;
 
-    /// Adds every state that is one step away.
+    /// Adds every state that is reachable from `state` in one step to `into`.
     fn steps(&self, state: &Self::State, into: &mut Steps<Self::State>);
 
-    /// One state for all that differ in names only.
-    fn representative(&self, state: &Self::State) -> Self::State;
+    /// Returns a canonical form of `state`, so that the search visits only one of several symmetric states.
+    fn canonical(&self, state: &Self::State) -> Self::State;
 
-    /// What is wrong with the state.
+    /// Returns a description of the property that `state` violates, if there is one.
     fn violation(&self, state: &Self::State) -> Option<&'static str>;
 
-    /// What the state shows to be possible, as bits.
+    /// Returns bit flags for the desirable situations that occur in `state`. Tests use the flags to detect a
+    /// model that has no violations only because it makes no progress.
     fn witnesses(&self, state: &Self::State) -> u8;
 }
 
-/// Each state, and what leads to it, with a number.
+/// A list of successor states. Each state is labeled with a description of the step and a number, such as a
+/// counter value, for printing the path to a violation.
 pub(super) type Steps<State> = Vec<((&'static str, u32), State)>;
 
+/// The result of a search.
 #[derive(Debug)]
 pub(super) struct Explored {
+    /// The number of states that the search visited.
     pub(super) states: usize,
-    /// The bits of all states.
+    /// The union of the `Model::witnesses` flags of all visited states.
     pub(super) witnesses: u8,
     pub(super) end: End,
-    /// To the last state: not the shortest one, and names may change on it.
+    /// The steps that lead to the last visited state. This may not be the shortest path. Each state is in
+    /// canonical form, so nodes and attempts may swap positions from one step to the next.
     pub(super) path: Vec<String>,
 }
 
+/// The reason why a search ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// Every state has been seen, and nothing is wrong.
+    /// The search visited every state and found no violation.
     Holds,
-    /// There are more states than the search may see.
+    /// The search reached its state limit without finding a violation.
     OutOfBounds,
     Violated(&'static str),
 }
 
-pub(super) fn explore<M: Model>(model: &M, most: usize) -> Explored {
-    let fingerprints = BuildHasherDefault::<Folded>::default();
-    // Of 64 bits: among 10^8 states, two have the same ones with a probability of 3 in 10,000.
+/// Searches the states of `model` until it finds a violation, has visited every state, or has visited
+/// `max_states` states.
+pub(super) fn explore<M: Model>(model: &M, max_states: usize) -> Explored {
+    let fingerprints = BuildHasherDefault::<FoldHasher>::default();
+    // A hash collision would make the search skip a state. With 64-bit hashes and 10^8 states, the
+    // probability of any collision is about 0.03%.
     let mut seen = HashSet::with_hasher(fingerprints.clone());
-    let (mut open, mut path) = (Vec::new(), Vec::new());
+    let (mut to_visit, mut path) = (Vec::new(), Vec::new());
     let (mut states, mut witnesses, mut end) = (0, 0, End::Holds);
     let mut next: Steps<M::State> =
-        model.first_states().into_iter().map(|state| (("starts", 0), state)).collect();
+        model.initial_states().into_iter().map(|state| (("starts", 0), state)).collect();
     loop {
         for (step, state) in next.drain(..) {
-            let state = model.representative(&state);
+            let state = model.canonical(&state);
             if seen.insert(fingerprints.hash_one(state)) {
-                open.push((path.len(), step, state));
+                to_visit.push((path.len(), step, state));
             }
         }
-        let Some((depth, step, state)) = open.pop() else { break };
+        let Some((depth, step, state)) = to_visit.pop() else { break };
         path.truncate(depth);
         path.push((step, state));
         states += 1;
@@ -71,7 +82,7 @@ pub(super) fn explore<M: Model>(model: &M, most: usize) -> Explored {
             end = End::Violated(wrong);
             break;
         }
-        if states >= most {
+        if states >= max_states {
             end = End::OutOfBounds;
             break;
         }
@@ -81,11 +92,12 @@ pub(super) fn explore<M: Model>(model: &M, most: usize) -> Explored {
     Explored { states, witnesses, end, path }
 }
 
-/// Multiplies, and folds the halves of the product: the standard hasher takes longer than a step.
+/// A fast hasher that multiplies each word by a constant and XORs the two halves of the product. The standard
+/// hasher would take longer than computing a step of the model.
 #[derive(Default)]
-struct Folded(u64);
+struct FoldHasher(u64);
 
-impl Hasher for Folded {
+impl Hasher for FoldHasher {
     fn write(&mut self, bytes: &[u8]) {
         for chunk in bytes.chunks(8) {
             let mut word = [0; 8];
@@ -104,7 +116,8 @@ impl Hasher for Folded {
 mod tests {
     use super::*;
 
-    /// Two counters, each counting to a bound. Their names do not matter.
+    /// A small model for testing the search: two interchangeable counters that each count up to `bound`. The
+    /// state `forbidden` is a violation.
     struct Counters {
         bound: u8,
         forbidden: [u8; 2],
@@ -113,7 +126,7 @@ mod tests {
     impl Model for Counters {
         type State = [u8; 2];
 
-        fn first_states(&self) -> Vec<[u8; 2]> {
+        fn initial_states(&self) -> Vec<[u8; 2]> {
             vec![[0, 0]]
         }
 
@@ -125,7 +138,7 @@ mod tests {
             }
         }
 
-        fn representative(&self, state: &[u8; 2]) -> [u8; 2] {
+        fn canonical(&self, state: &[u8; 2]) -> [u8; 2] {
             [state[0].min(state[1]), state[0].max(state[1])]
         }
 
@@ -139,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn every_state_is_visited_once_until_one_is_wrong_or_there_are_too_many() {
+    fn search_visits_each_state_once_until_a_violation_or_the_limit() {
         let explored = |bound, forbidden| explore(&Counters { bound, forbidden }, 1000);
         let all = explored(9, [9, 0]);
         assert_eq!((all.end, all.states, all.witnesses), (End::Holds, 55, 1));

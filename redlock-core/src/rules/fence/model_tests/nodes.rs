@@ -1,4 +1,6 @@
-//! What a node does: the contract of `acquire_fenced` and `raise`, and what it may lose.
+//! The steps that a node can take in the fencing model. A node executes requests as the contract of the
+//! backend's `acquire_fenced` and `raise` methods requires, unless the configuration injects a bug. It can
+//! also lose keys, let counters expire, and restart with data missing.
 
 use super::{
     Fencing,
@@ -6,11 +8,11 @@ use super::{
     setup::{Clocks, Deviation, Loss},
     state::{Attempt, Phase, RESOURCES, Replies, State},
 };
-use crate::rules::fence::{count, limit};
+use crate::rules::fence::{cap_proposal, next_counter};
 
 impl<const N: usize, const A: usize> Fencing<N, A> {
-    /// Everything that a node may do about an attempt's requests.
-    pub(super) fn serve(
+    /// Adds a step to `into` for each way in which `node` can execute one of the attempt's requests.
+    pub(super) fn add_node_steps(
         &self,
         state: &State<N, A>,
         node: usize,
@@ -18,21 +20,21 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         into: &mut Steps<State<N, A>>,
     ) {
         let Attempt { phase, proposal, token, .. } = state.attempts[attempt];
-        let dealings = state.nodes[node].with[attempt];
+        let exchange = state.nodes[node].exchanges[attempt];
         let is_guarded = state.nodes[node].guarded_until > 0;
         if phase == Phase::Idle {
             return;
         }
-        let note = |next: &mut State<N, A>, ripe: bool, reply| {
-            let dealings = &mut next.nodes[node].with[attempt];
-            if ripe { dealings.replies.note(reply) } else { dealings.unripe.note(reply) }
+        let record = |next: &mut State<N, A>, counts_now: bool, reply| {
+            let exchange = &mut next.nodes[node].exchanges[attempt];
+            if counts_now { exchange.replies.record(reply) } else { exchange.guarded_replies.record(reply) }
         };
-        if dealings.granted < self.setup.executions {
+        if exchange.granted < self.setup.executions {
             for proposal in self.proposals(proposal) {
                 let Some((mut next, reply)) = self.grant(state, node, attempt, proposal) else { continue };
-                next.nodes[node].with[attempt].granted += 1;
+                next.nodes[node].exchanges[attempt].granted += 1;
                 if phase == Phase::Acquiring {
-                    note(&mut next, !is_guarded, reply);
+                    record(&mut next, !is_guarded, reply);
                 }
                 into.push((("grants", reply), next));
             }
@@ -40,21 +42,21 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         if phase == Phase::Acquiring && self.holds_all(state, node, attempt) {
             let mut next = *state;
             let reply = self.highest(state, node, attempt);
-            note(&mut next, !is_guarded, reply);
+            record(&mut next, !is_guarded, reply);
             into.push((("has granted before", reply), next));
         }
-        if phase == Phase::Done && dealings.put_back < self.setup.put_backs {
+        if phase == Phase::Done && exchange.restored < self.setup.put_backs {
             for proposal in self.proposals(token) {
                 let Some((mut next, reply)) = self.grant(state, node, attempt, proposal) else { continue };
-                next.nodes[node].with[attempt].put_back += 1;
+                next.nodes[node].exchanges[attempt].restored += 1;
                 into.push((("puts back", reply), next));
             }
         }
         for to in state.attempts[attempt].raises() {
             let Some((mut next, reply)) = self.raise(state, node, attempt, to) else { continue };
             if phase == Phase::Raising && token == to {
-                let passes = self.deviates(Deviation::GuardLetsRaisesPass);
-                note(&mut next, !is_guarded || passes, reply);
+                let bypasses_guard = self.deviates(Deviation::GuardLetsRaisesPass);
+                record(&mut next, !is_guarded || bypasses_guard, reply);
             }
             let extends = phase == Phase::Done && reply > to;
             if extends && self.deviates(Deviation::ExtensionChangesTheToken) {
@@ -64,14 +66,15 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         }
     }
 
-    /// What happens to a node.
-    pub(super) fn befall(&self, state: &State<N, A>, node: usize, into: &mut Steps<State<N, A>>) {
+    /// Adds a step to `into` for each event that can happen to `node` without a request: a key vanishes, a
+    /// counter expires, the node saves a snapshot, or the node restarts and loses data.
+    pub(super) fn add_fault_steps(&self, state: &State<N, A>, node: usize, into: &mut Steps<State<N, A>>) {
         let ends_counters = self.deviates(Deviation::CountersEndWithKeys);
         if self.setup.keys_vanish_in_steps || ends_counters {
             for (attempt, resource) in (0..A).flat_map(|a| (0..RESOURCES).map(move |r| (a, r))) {
-                if state.nodes[node].with[attempt].holds & 1 << resource != 0 {
+                if state.nodes[node].exchanges[attempt].holds & 1 << resource != 0 {
                     let mut next = *state;
-                    next.nodes[node].with[attempt].holds &= !(1 << resource);
+                    next.nodes[node].exchanges[attempt].holds &= !(1 << resource);
                     if ends_counters {
                         next.nodes[node].counters[resource] = 0;
                     }
@@ -81,8 +84,8 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         }
         if let Some(ttl) = self.setup.counter_ttl {
             for resource in 0..RESOURCES {
-                let has_one = state.nodes[node].counters[resource] != 0;
-                if has_one && state.now >= state.nodes[node].changed[resource] + ttl {
+                let has_counter = state.nodes[node].counters[resource] != 0;
+                if has_counter && state.now >= state.nodes[node].changed[resource] + ttl {
                     let mut next = *state;
                     next.nodes[node].counters[resource] = 0;
                     into.push((("a counter expires", 0), next));
@@ -92,29 +95,34 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         if self.setup.losses > 0 && self.setup.loss == Loss::Rollback {
             let mut next = *state;
             next.nodes[node].saved = next.nodes[node].counters;
-            next.nodes[node].with.iter_mut().for_each(|with| with.saved = with.holds);
+            next.nodes[node].exchanges.iter_mut().for_each(|exchange| exchange.saved = exchange.holds);
             into.push((("saves its data", 0), next));
         }
         if state.losses < self.setup.losses {
             let mut next = *state;
             next.losses += 1;
-            let lost = &mut next.nodes[node];
-            // Without `Rollback`, what is saved is what there was at the start, which is lost, too.
-            let keeps = self.setup.loss == Loss::Rollback;
-            lost.counters = if keeps { lost.saved } else { [0; RESOURCES] };
-            for with in &mut lost.with {
-                with.holds = if keeps { with.saved } else { 0 };
-                // Those that have not been received yet are lost with their connections.
-                with.unripe = Replies::default();
+            let restarted = &mut next.nodes[node];
+            // With `Loss::All`, `saved` still holds the initial counters. The node must lose those too, so it
+            // restarts from zero instead of from `saved`.
+            let has_snapshot = self.setup.loss == Loss::Rollback;
+            restarted.counters = if has_snapshot { restarted.saved } else { [0; RESOURCES] };
+            for exchange in &mut restarted.exchanges {
+                exchange.holds = if has_snapshot { exchange.saved } else { 0 };
+                // The restart closes the node's connections, so replies that are still in flight are lost.
+                exchange.guarded_replies = Replies::default();
             }
             if self.setup.guard > 0 {
-                lost.guarded_until = state.now + self.setup.guard;
+                restarted.guarded_until = state.now + self.setup.guard;
             }
             into.push((("restarts without data", 0), next));
         }
     }
 
-    /// `acquire_fenced` where a key is free: one of the attempt's own, or of somebody else, which vanishes.
+    /// Executes `acquire_fenced`, and returns the new state and the counter in the node's reply. Returns
+    /// `None` if the node cannot grant the keys.
+    ///
+    /// Unless keys vanish in separate steps, the node treats any existing keys as having just vanished,
+    /// whichever attempt holds them.
     fn grant(
         &self,
         state: &State<N, A>,
@@ -124,42 +132,43 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
     ) -> Option<(State<N, A>, u32)> {
         let wants = self.setup.wants[attempt];
         let others = (0..A).filter(|other| *other != attempt);
-        let is_taken = others.clone().any(|other| state.nodes[node].with[other].holds & wants != 0);
+        let is_taken = others.clone().any(|other| state.nodes[node].exchanges[other].holds & wants != 0);
         if self.setup.keys_vanish_in_steps && (is_taken || self.holds_all(state, node, attempt)) {
             return None;
         }
         let mut next = *state;
         for other in others {
-            next.nodes[node].with[other].holds &= !wants;
+            next.nodes[node].exchanges[other].holds &= !wants;
         }
-        let partly_held = state.nodes[node].with[attempt].holds != 0 && !self.holds_all(state, node, attempt);
-        next.nodes[node].with[attempt].holds = wants;
+        let partly_held =
+            state.nodes[node].exchanges[attempt].holds != 0 && !self.holds_all(state, node, attempt);
+        next.nodes[node].exchanges[attempt].holds = wants;
         let highest = self.highest(state, node, attempt);
         if partly_held && self.deviates(Deviation::PartlyHeldDoesNotCount) {
             return Some((next, highest));
         }
         let proposal = match self.setup.clocks {
             Clocks::Skewed { .. } if !self.deviates(Deviation::ProposalIsNotLimited) => {
-                limit(u64::from(proposal), u64::from(state.now) * u64::from(TICK))
+                cap_proposal(u64::from(proposal), u64::from(state.now) * u64::from(TICK))
             }
             _ => u64::from(proposal),
         };
-        let count = |highest: u32| {
+        let counter_after = |highest: u32| {
             if self.deviates(Deviation::GrantDoesNotCount) {
                 return Some(highest.max(proposal as u32).max(1));
             }
             if self.deviates(Deviation::ProposalReplaces) && proposal > 0 {
                 return Some(proposal as u32);
             }
-            count(u64::from(highest), proposal).map(|counter| counter.get() as u32)
+            next_counter(u64::from(highest), proposal).map(|counter| counter.get() as u32)
         };
         let counters = state.nodes[node].counters;
         let mut reply = 0;
         for resource in resources(wants) {
             let counter = match self.setup.deviation {
-                Some(Deviation::EachCountsForItself) => count(counters[resource])?,
-                Some(Deviation::OneCounterCounts) => count(counters[resources(wants).next()?])?,
-                _ => count(highest)?,
+                Some(Deviation::EachCountsForItself) => counter_after(counters[resource])?,
+                Some(Deviation::OneCounterCounts) => counter_after(counters[resources(wants).next()?])?,
+                _ => counter_after(highest)?,
             };
             reply = reply.max(counter);
             let least = if self.deviates(Deviation::OneCounterCounts) { counters[resource] } else { 0 };
@@ -168,13 +177,15 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
         Some((next, reply))
     }
 
-    /// `None` when it is refused.
+    /// Executes a raise, and returns the new state and the counter in the node's reply. Returns `None` if the
+    /// node refuses because it does not hold the attempt's keys.
     fn raise(&self, state: &State<N, A>, node: usize, attempt: usize, to: u32) -> Option<(State<N, A>, u32)> {
         let wants = self.setup.wants[attempt];
         let has_keys = match self.setup.deviation {
             Some(Deviation::RaiseNeedsNoKey) => true,
             Some(Deviation::RaiseNeedsOneKey) => {
-                resources(wants & state.nodes[node].with[attempt].holds).next() == resources(wants).next()
+                resources(wants & state.nodes[node].exchanges[attempt].holds).next()
+                    == resources(wants).next()
             }
             _ => self.holds_all(state, node, attempt),
         };
@@ -206,14 +217,16 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
 
     fn holds_all(&self, state: &State<N, A>, node: usize, attempt: usize) -> bool {
         let wants = self.setup.wants[attempt];
-        state.nodes[node].with[attempt].holds & wants == wants
+        state.nodes[node].exchanges[attempt].holds & wants == wants
     }
 
+    /// Returns the node's highest counter among the resources that the attempt wants.
     fn highest(&self, state: &State<N, A>, node: usize, attempt: usize) -> u32 {
         let counters = resources(self.setup.wants[attempt]).map(|which| state.nodes[node].counters[which]);
         counters.max().unwrap_or(0)
     }
 
+    /// Returns the proposals that a node may see in a request for which the client proposed `own`.
     fn proposals(&self, own: u32) -> Vec<u32> {
         match self.setup.clocks {
             Clocks::Any(proposals) => proposals.to_vec(),
@@ -222,10 +235,11 @@ impl<const N: usize, const A: usize> Fencing<N, A> {
     }
 }
 
-/// The resources of a set.
+/// Returns the indices of the resources in a bit set.
 pub(super) fn resources(set: u8) -> impl Iterator<Item = usize> {
     (0..RESOURCES).filter(move |resource| set & 1 << resource != 0)
 }
 
-/// What a tick adds to a client's proposal: just as much as a proposal may be ahead of a node.
+/// The length of a tick in microseconds. It equals the time by which a node lets a proposal be ahead of its
+/// own clock.
 pub(super) const TICK: u32 = 1_000_000;

@@ -1,107 +1,125 @@
-//! A configuration of the model: what may happen, and which deliberate error is made.
+//! The configuration of the fencing model. A [`Setup`] selects the faults that can occur, such as data loss
+//! and clock skew. It can also select one [`Deviation`], a deliberate bug that the model checker is expected
+//! to find.
 
-/// What may happen in a model, beside what may always happen: keys vanish, and requests and replies are late,
-/// lost, or overtake each other.
+/// The options for a model with `A` attempts. Whatever the options, keys can vanish, and requests and replies
+/// can be delayed, lost or reordered.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Setup<const A: usize> {
-    /// The resources of each attempt, as bits.
+    /// The resources that each attempt tries to lock, as a bit set.
     pub(super) wants: [u8; A],
-    /// How often each node can execute one acquire.
+    /// How many times each node can grant the same acquire request. A value above 1 models duplicated
+    /// requests.
     pub(super) executions: u8,
-    /// The counters are anything up to this at the start.
+    /// The highest initial value of a counter. The search tries every combination of values from 0 to this
+    /// limit.
     pub(super) first_counters: u32,
     pub(super) clocks: Clocks,
-    /// How many nodes lose data, and how.
+    /// The maximum number of times that a node restarts and loses data, counted over all nodes.
     pub(super) losses: u8,
+    /// What a node loses when it restarts.
     pub(super) loss: Loss,
-    /// For how many ticks the replies of a node that has lost data do not count.
+    /// The length of the restart guard in ticks. A node's replies do not count for this long after it loses
+    /// data.
     pub(super) guard: u8,
-    /// For how many ticks a round may last.
+    /// The number of ticks within which an attempt must finish. `None` means no deadline.
     pub(super) patience: Option<u8>,
-    /// After how many ticks without a change a counter may expire.
+    /// The number of ticks after which an unchanged counter can expire. `None` means that counters never
+    /// expire.
     pub(super) counter_ttl: Option<u8>,
-    /// How often each node can execute a put-back of keys that it has lost.
+    /// How many times each node can restore the keys of an attempt that has acquired its lock.
     pub(super) put_backs: u8,
-    /// A lock that is held is extended: its token is raised again.
+    /// Whether holders extend their locks. An extension tells the nodes to raise their counters to the lock's
+    /// fencing token.
     pub(super) extends: bool,
-    /// A key vanishes in a step of its own. Else it does when it is granted to somebody else: until then it
-    /// only allows its holder more.
+    /// Whether a key can vanish in a separate step. Otherwise a key vanishes only when the node grants it
+    /// again, which needs fewer states. That shortcut hides no bug, because keeping a key longer only gives
+    /// its holder more possible steps.
     pub(super) keys_vanish_in_steps: bool,
-    /// `None` is a majority.
+    /// The number of nodes that must agree on a fencing token. `None` means a majority.
     pub(super) quorum: Option<usize>,
     pub(super) deviation: Option<Deviation>,
 }
 
+/// How the model represents time and the numbers that clients propose as fencing tokens.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Clocks {
-    /// There is no time. A proposal, after the node has limited it, is any of these.
+    /// Time does not pass. Whenever a node grants a lock, it can use any of these numbers as the client's
+    /// proposal.
     Any(&'static [u32]),
-    /// Time ends after some ticks. The clocks of clients differ from it by one of these; those of nodes are
-    /// right. A tick is as long as a client's clock may be ahead of a node's.
+    /// Time advances in ticks until it reaches `end`, and each client proposes the time on its own clock. The
+    /// nodes' clocks are correct, and each client's clock is off by one of the `skews`. One tick equals the
+    /// time by which a node lets a proposal be ahead of its own clock.
     Skewed { end: u8, skews: &'static [i8] },
 }
 
+/// The ways in which a node can lose data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
-    /// A node restarts empty.
+    /// The node restarts without any data.
     All,
-    /// A node restarts with what it had at any time before.
+    /// The node restarts from a snapshot that it saved at any earlier time.
     Rollback,
 }
 
-/// A deliberate error: one of a client, or one of a node.
+/// A deliberate bug in the clients or the nodes, which the model checker must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Deviation {
-    /// The highest of the grants' counters is the token.
+    /// The client uses the highest granted counter as its fencing token, without raising the other counters.
     RaiseIsLeftOut,
-    /// One grant is enough for its counter to be the token.
+    /// The client accepts a single node's counter as its fencing token.
     OneGrantIsAQuorum,
-    /// One acknowledged raise is enough.
+    /// The client accepts a raise that only one node has acknowledged.
     OneRaiseIsAQuorum,
-    /// A higher counter acknowledges a raise.
+    /// The client treats a counter above the requested number as an acknowledgement of its raise.
     HigherIsAcknowledged,
-    /// A higher counter that a raise has found is the token.
+    /// When a raise finds a higher counter, the client uses that counter as its fencing token without raising
+    /// again.
     HigherIsTheToken,
-    /// The acknowledgements of a raise count for the next one.
+    /// The client counts the acknowledgements of one raise towards its next raise.
     OldAcknowledgementsCount,
-    /// Two replies of one node are two votes.
+    /// The client counts a node's duplicated reply as a second vote.
     OneNodeVotesTwice,
-    /// A second round has the value of the first, and its replies.
+    /// The client's second attempt reuses the lock token of its first attempt, and counts the first attempt's
+    /// grants.
     OldGrantsCount,
-    /// A higher counter that an extension has found is the token from then on.
+    /// When an extension finds a higher counter, the client adopts that counter as its fencing token.
     ExtensionChangesTheToken,
-    /// A round may end after its deadline.
+    /// The client accepts replies after the attempt's deadline.
     DeadlineIsIgnored,
-    /// A grant does not count on.
+    /// The node grants a lock without incrementing the counter.
     GrantDoesNotCount,
-    /// A proposal replaces the counter, also a higher one.
+    /// The node sets the counter to the client's proposal, even if the counter was higher.
     ProposalReplaces,
-    /// Counters are removed with their keys.
+    /// The node deletes a counter when the lock's key vanishes.
     CountersEndWithKeys,
-    /// A raise is acknowledged wherever it arrives.
+    /// The node acknowledges a raise even if it does not hold the attempt's keys.
     RaiseNeedsNoKey,
-    /// A raise is acknowledged by a counter that is higher.
+    /// The node replies to a raise with the requested number, even if its counter is higher.
     RaiseAcknowledgesHigher,
-    /// A raise also lowers.
+    /// The node lowers a counter that is above the number in a raise.
     RaiseLowers,
-    /// A raise needs the key of one resource.
+    /// In a raise for several resources, the node checks only the first resource's key.
     RaiseNeedsOneKey,
-    /// A raise changes the counter of one resource.
+    /// In a raise for several resources, the node changes only the first resource's counter.
     RaiseChangesOneCounter,
-    /// A grant of several resources counts on from the counter of one.
+    /// When granting several resources, the node increments from the first resource's counter instead of the
+    /// highest counter.
     OneCounterCounts,
-    /// A grant of several resources counts on each from its own.
+    /// When granting several resources, the node increments each counter separately instead of setting them
+    /// all to one number.
     EachCountsForItself,
-    /// A grant where one key is held already does not count.
+    /// The node does not increment the counters if the attempt already holds some of the requested keys.
     PartlyHeldDoesNotCount,
-    /// A node does not limit proposals.
+    /// The node accepts a proposal that is too far ahead of its own clock.
     ProposalIsNotLimited,
-    /// A node that has lost data acknowledges raises while its guard lasts.
+    /// The client counts a node's reply to a raise while the restart guard should still exclude that node.
     GuardLetsRaisesPass,
 }
 
 impl<const A: usize> Setup<A> {
-    /// One resource, nodes that lose nothing, and no time.
+    /// The simplest configuration: all attempts want the same resource, no node loses data, and time does not
+    /// pass.
     pub(super) const PLAIN: Self = Self {
         wants: [1; A],
         executions: 1,

@@ -1,66 +1,77 @@
-//! What the model's nodes and clients know.
+//! The state of the fencing model, which consists of the data on each node and the progress of each attempt.
+//! The types are small and `Copy`, and use 0 for "none", because a search visits millions of states.
+//! [`State::sorted`] maps states that differ only in the order of their nodes or attempts to the same value.
 
 use std::cmp::Ordering;
 
-/// All nodes, all attempts to acquire, and the time in ticks.
+/// One state of a model with `N` nodes and `A` attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct State<const N: usize, const A: usize> {
     pub(super) nodes: [Node<A>; N],
     pub(super) attempts: [Attempt; A],
+    /// The number of times that a node has lost data so far.
     pub(super) losses: u8,
+    /// The current time in ticks.
     pub(super) now: u8,
 }
 
-/// A node, for each resource and for each attempt.
+/// The data that one node stores, and the replies that it has sent to each attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Node<const A: usize> {
-    /// 0: none.
+    /// The fencing counter of each resource, or 0 if the counter does not exist.
     pub(super) counters: [u32; RESOURCES],
-    /// When each counter last changed; 0 where counters do not expire.
+    /// The tick at which each counter last changed. This stays 0 in models where counters do not expire.
     pub(super) changed: [u8; RESOURCES],
-    /// On its disk.
+    /// The counters in the node's latest snapshot on disk.
     pub(super) saved: [u32; RESOURCES],
-    /// The guard of a restart ends then; 0 when it is over.
+    /// The tick at which the restart guard lets the node vote again, or 0 if the node can vote now.
     pub(super) guarded_until: u8,
-    pub(super) with: [Dealings; A],
+    /// The keys and replies that belong to each attempt.
+    pub(super) exchanges: [Exchange; A],
 }
 
-/// What there has been between a node and an attempt.
+/// What one node has stored for one attempt, and what it has replied to that attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Dealings {
-    /// How often the acquire has stored keys.
+pub(super) struct Exchange {
+    /// The number of times that the node has granted the attempt's acquire request.
     pub(super) granted: u8,
-    /// How often a lost key has been put back.
-    pub(super) put_back: u8,
-    /// The resources whose keys hold the attempt's value, as bits.
+    /// The number of times that the node has restored the attempt's keys.
+    pub(super) restored: u8,
+    /// The resources whose keys hold the attempt's lock token, as a bit set.
     pub(super) holds: u8,
-    /// As `holds`, on the disk.
+    /// The value of `holds` in the node's latest snapshot on disk.
     pub(super) saved: u8,
-    /// The node's replies to the attempt's present request.
+    /// The node's replies to the attempt's current request.
     pub(super) replies: Replies,
-    /// Those of a node whose guard lasts: they do not count before its end.
-    pub(super) unripe: Replies,
+    /// The replies that the node sent while the restart guard excluded it. They move to `replies` when the
+    /// guard ends, which models a reply that is delayed until then.
+    pub(super) guarded_replies: Replies,
 }
 
-/// Different counters, in order; 0: none.
+/// The distinct counter values that a node has returned, in ascending order. Unused slots are 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Replies([u32; MAX_REPLIES]);
 
-/// A client that acquires once. A client that acquires several times is several attempts.
+/// One attempt to acquire a lock. The model represents a client that acquires several times as several
+/// attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Attempt {
     pub(super) phase: Phase,
+    /// The number that the attempt proposes to the nodes as its fencing token.
     pub(super) proposal: u32,
-    /// What it raises the counters to, then its token.
+    /// The number that the attempt is raising the counters to, or its fencing token once it has finished.
     pub(super) token: u32,
-    /// The highest token of those that were done when it started.
+    /// The highest fencing token among the competing attempts that had finished when this attempt started.
+    /// This attempt must get a higher fencing token.
     pub(super) floor: u32,
+    /// The tick at which the attempt started. This stays 0 in models where attempts have no deadline.
     pub(super) started: u8,
-    /// Round trips until now; 3 stands for more.
-    pub(super) trips: u8,
-    /// Its token is not above the floor.
+    /// The number of round trips so far, capped at 3.
+    pub(super) round_trips: u8,
+    /// Whether the attempt finished with a fencing token that is not above `floor`, which is a violation.
     pub(super) out_of_order: bool,
-    /// The numbers of its raises, which may arrive at any time, and any number of times; 0: none.
+    /// The number in each raise that the attempt has sent. Unused slots are 0. A node can execute any of
+    /// these raises at any later time, and more than once.
     pub(super) raises: [u32; MAX_RAISES],
 }
 
@@ -79,7 +90,7 @@ impl<const N: usize, const A: usize> State<N, A> {
             changed: [0; RESOURCES],
             saved: counters,
             guarded_until: 0,
-            with: [Dealings::default(); A],
+            exchanges: [Exchange::default(); A],
         });
         let attempt = Attempt {
             phase: Phase::Idle,
@@ -87,23 +98,24 @@ impl<const N: usize, const A: usize> State<N, A> {
             token: 0,
             floor: 0,
             started: 0,
-            trips: 0,
+            round_trips: 0,
             out_of_order: false,
             raises: [0; MAX_RAISES],
         };
         Self { nodes, attempts: [attempt; A], losses: 0, now }
     }
 
-    /// The replies to an attempt's last request no longer count.
+    /// Discards all replies to the attempt's previous request, so that they do not count for its next
+    /// request.
     pub(super) fn forget_replies(&mut self, attempt: usize) {
         for node in &mut self.nodes {
-            node.with[attempt].replies = Replies::default();
-            node.with[attempt].unripe = Replies::default();
+            node.exchanges[attempt].replies = Replies::default();
+            node.exchanges[attempt].guarded_replies = Replies::default();
         }
     }
 
-    /// The same state for every order of the nodes and, if it does not matter which attempt is which, for
-    /// every order of the attempts.
+    /// Returns a canonical form of this state that does not depend on the order of the nodes. If
+    /// `attempts_alike` is set, the result does not depend on the order of the attempts either.
     pub(super) fn sorted(&self, attempts_alike: bool) -> Self {
         let mut sorted = *self;
         sorted.nodes.sort_unstable();
@@ -118,7 +130,9 @@ impl<const N: usize, const A: usize> State<N, A> {
         sorted
     }
 
-    /// Tries every order of attempts that are equal but for what they have done with the nodes.
+    /// Stores the smallest equivalent state in `best`. Sorting cannot order attempts whose own fields are
+    /// equal, although the nodes may hold different data for them, so this method tries each permutation of
+    /// those attempts. The first `fixed` entries of `order` are already chosen.
     fn permute_equals(&self, order: &mut [usize; A], fixed: usize, best: &mut Option<Self>) {
         if fixed == A {
             let candidate = self.in_order(order);
@@ -137,12 +151,13 @@ impl<const N: usize, const A: usize> State<N, A> {
         }
     }
 
+    /// Returns this state with its attempts rearranged into `order` and its nodes sorted.
     fn in_order(&self, order: &[usize; A]) -> Self {
         let mut state = *self;
         for (place, attempt) in order.iter().enumerate() {
             state.attempts[place] = self.attempts[*attempt];
             for (node, old) in state.nodes.iter_mut().zip(&self.nodes) {
-                node.with[place] = old.with[*attempt];
+                node.exchanges[place] = old.exchanges[*attempt];
             }
         }
         state.nodes.sort_unstable();
@@ -151,7 +166,7 @@ impl<const N: usize, const A: usize> State<N, A> {
 }
 
 impl Replies {
-    pub(super) fn note(&mut self, reply: u32) {
+    pub(super) fn record(&mut self, reply: u32) {
         if !self.0.contains(&reply) {
             assert_eq!(self.0[0], 0, "more different replies than the model has room for");
             self.0[0] = reply;
@@ -169,13 +184,16 @@ impl Attempt {
         self.raises.into_iter().filter(|number| *number != 0)
     }
 
-    /// Returns whether the client goes on.
+    /// Starts a round trip that raises the counters to `to`. Returns `false` if the attempt must give up
+    /// because it has reached `MAX_RAISES`.
     pub(super) fn begin_raise(&mut self, to: u32) -> bool {
-        *self = Self { phase: Phase::Raising, token: to, trips: (self.trips + 1).min(3), ..*self };
+        *self =
+            Self { phase: Phase::Raising, token: to, round_trips: (self.round_trips + 1).min(3), ..*self };
         self.send_raise(to)
     }
 
-    /// Returns whether there is room for one more raise.
+    /// Records a raise to `number` so that the nodes can execute it. Returns `false` if the raise is new and
+    /// `raises` is full.
     pub(super) fn send_raise(&mut self, number: u32) -> bool {
         let is_new = !self.raises.contains(&number);
         if is_new && self.raises[0] == 0 {
@@ -187,9 +205,11 @@ impl Attempt {
     }
 }
 
+/// The number of resources in the model.
 pub(super) const RESOURCES: usize = 2;
+/// The number of distinct replies to one request that the model can store for each node.
 const MAX_REPLIES: usize = 3;
-/// Further raises are not sent: the client gives up.
+/// The number of distinct raises that an attempt can send. An attempt that would need more gives up.
 const MAX_RAISES: usize = 3;
 
 #[cfg(test)]
@@ -197,13 +217,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_order_of_nodes_and_of_equal_attempts_does_not_matter() {
+    fn canonical_state_ignores_the_order_of_nodes_and_equal_attempts() {
         let state = State::<3, 2>::new([[0, 0], [1, 0], [2, 0]], 0);
         let mut one = state;
-        one.nodes[0].with[1].holds = 1;
+        one.nodes[0].exchanges[1].holds = 1;
         let mut other = state.sorted(false);
         other.nodes.swap(0, 2);
-        other.nodes[2].with[0].holds = 1;
+        other.nodes[2].exchanges[0].holds = 1;
         assert_eq!(one.sorted(true), other.sorted(true));
         assert_ne!(one.sorted(false), other.sorted(false));
         other.attempts[0].phase = Phase::Acquiring;

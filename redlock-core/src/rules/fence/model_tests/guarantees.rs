@@ -1,4 +1,6 @@
-//! What holds, and how far: beyond the bounds of a promise, the model finds where it breaks.
+//! Checks the guarantees of fencing tokens, and the limits of those guarantees. Configurations that meet the
+//! documented assumptions must have no violation. Configurations just outside those assumptions, for example
+//! with one data loss too many, must produce a violation.
 
 use super::{
     Expected::{Breaks, Holds, HoldsSoFar},
@@ -6,61 +8,67 @@ use super::{
     setup::{Clocks, Loss, Setup},
 };
 
-/// Proposals are 0. Some nodes lose their data.
+/// Returns a configuration in which nodes lose data up to `losses` times. Clients always propose 0, so only
+/// the size of the quorum can keep fencing tokens in order.
 fn lossy<const A: usize>(quorum: usize, losses: u8, loss: Loss) -> Setup<A> {
     Setup { quorum: Some(quorum), losses, loss, first_counters: 0, ..Setup::PLAIN }
 }
 
-/// Proposals are the clients' clocks. A round lasts no longer than a tick.
+/// Returns a configuration in which clients propose the time on their clocks, and each attempt must finish
+/// within one tick.
 pub(super) fn timed<const A: usize>(end: u8, skews: &'static [i8]) -> Setup<A> {
     Setup { first_counters: 0, clocks: Clocks::Skewed { end, skews }, patience: Some(1), ..Setup::PLAIN }
 }
 
-/// As `timed`, with a node that restarts empty.
+/// Returns a `timed` configuration in which one node restarts without its data, and then cannot vote for
+/// `guard` ticks.
 fn guarded<const A: usize>(end: u8, skews: &'static [i8], guard: u8) -> Setup<A> {
     Setup { losses: 1, guard, ..timed(end, skews) }
 }
 
-/// As `timed`, with counters that expire.
+/// Returns a `timed` configuration in which a counter can expire `ttl` ticks after its last change.
 fn expiring(end: u8, skews: &'static [i8], ttl: u8) -> Setup<2> {
     Setup { counter_ttl: Some(ttl), ..timed(end, skews) }
 }
 
-const TRUE_CLOCKS: &[i8] = &[0];
+const EXACT_CLOCKS: &[i8] = &[0];
 const SKEWED_CLOCKS: &[i8] = &[-1, 0, 1];
-/// Proposals of 0, whatever the time.
+/// A clock that is so far behind that clients always propose 0, as if they had no clock.
 const NO_CLOCKS: &[i8] = &[-100];
 
+/// The bit for the first resource in `Setup::wants`.
 pub(super) const X: u8 = 1;
+/// The bit for the second resource in `Setup::wants`.
 pub(super) const Y: u8 = 2;
 pub(super) const BOTH: u8 = X | Y;
 
 #[test]
-fn tokens_are_unique_and_in_order() {
-    let new = Setup { first_counters: 0, ..Setup::PLAIN };
-    let any_proposal = Setup { clocks: Clocks::Any(&[0, 3]), ..new };
-    let extended_and_put_back = Setup { put_backs: 1, extends: true, ..new };
-    let several_resources = Setup { wants: [BOTH, Y], ..new };
-    let setups = [Setup::PLAIN, any_proposal, extended_and_put_back, several_resources];
+fn fencing_tokens_are_unique_and_in_order() {
+    let zero_counters = Setup { first_counters: 0, ..Setup::PLAIN };
+    let any_proposal = Setup { clocks: Clocks::Any(&[0, 3]), ..zero_counters };
+    let extended_and_restored = Setup { put_backs: 1, extends: true, ..zero_counters };
+    let several_resources = Setup { wants: [BOTH, Y], ..zero_counters };
+    let setups = [Setup::PLAIN, any_proposal, extended_and_restored, several_resources];
     Fencing::<3, 2>::check(SMALL, Holds, &setups);
     Fencing::<3, 3>::check(15_000, HoldsSoFar, &[Setup { first_counters: 0, ..Setup::PLAIN }]);
 }
 
+/// Fencing tokens stay in order as long as fewer nodes lose their data than any two quorums have in common.
 #[test]
-fn tokens_outlive_as_many_losses_as_quorums_have_nodes_in_common_less_one() {
+fn token_order_survives_data_loss_only_with_enough_quorum_overlap() {
     Fencing::<3, 2>::check(SMALL, Holds, &[lossy(3, 1, Loss::All)]);
     Fencing::<3, 2>::check(SMALL, Breaks, &[lossy(2, 1, Loss::All), lossy(2, 1, Loss::Rollback)]);
     Fencing::<4, 2>::check(SMALL, Breaks, &[lossy(3, 2, Loss::All), lossy(2, 0, Loss::All)]);
 }
 
 #[test]
-fn clocks_and_a_guard_make_up_for_losses() {
-    Fencing::<3, 2>::check(SMALL, Breaks, &[guarded(4, TRUE_CLOCKS, 0), expiring(6, NO_CLOCKS, 3)]);
+fn lost_counters_break_token_order_without_restart_guard_or_clocks() {
+    Fencing::<3, 2>::check(SMALL, Breaks, &[guarded(4, EXACT_CLOCKS, 0), expiring(6, NO_CLOCKS, 3)]);
 }
 
 #[test]
 #[ignore = "a large model, for a release build"]
-fn large_models_hold() {
+fn fencing_tokens_are_unique_and_in_order_in_large_models() {
     let two = [
         Setup { keys_vanish_in_steps: true, ..Setup::PLAIN },
         Setup { first_counters: 3, ..Setup::PLAIN },
@@ -69,12 +77,12 @@ fn large_models_hold() {
         Setup { wants: [BOTH, Y], ..Setup::PLAIN },
     ];
     Fencing::<3, 2>::check(LARGE, Holds, &two);
-    let new = Setup { first_counters: 0, ..Setup::PLAIN };
+    let zero_counters = Setup { first_counters: 0, ..Setup::PLAIN };
     let three = [
         Setup::PLAIN,
-        Setup { clocks: Clocks::Any(&[0, 3]), ..new },
-        Setup { wants: [BOTH, X, Y], ..new },
-        Setup { wants: [BOTH, BOTH, Y], ..new },
+        Setup { clocks: Clocks::Any(&[0, 3]), ..zero_counters },
+        Setup { wants: [BOTH, X, Y], ..zero_counters },
+        Setup { wants: [BOTH, BOTH, Y], ..zero_counters },
     ];
     Fencing::<3, 3>::check(LARGE, Holds, &three);
     Fencing::<4, 2>::check(LARGE, Holds, &[Setup::PLAIN]);
@@ -83,20 +91,20 @@ fn large_models_hold() {
 
 #[test]
 #[ignore = "a large model, for a release build"]
-fn huge_models_hold_so_far() {
+fn partial_search_of_huge_models_finds_no_violation() {
     let twice = Setup { executions: 2, first_counters: 0, ..Setup::PLAIN };
     Fencing::<3, 2>::check(HUGE, HoldsSoFar, &[twice, Setup { wants: [BOTH, Y], ..twice }]);
-    let new = Setup { first_counters: 0, ..Setup::PLAIN };
-    let extended_and_put_back = Setup { extends: true, put_backs: 1, ..new };
-    let in_steps = Setup { keys_vanish_in_steps: true, ..new };
-    Fencing::<3, 3>::check(HUGE, HoldsSoFar, &[extended_and_put_back, in_steps, guarded(5, TRUE_CLOCKS, 2)]);
+    let zero_counters = Setup { first_counters: 0, ..Setup::PLAIN };
+    let extended_and_restored = Setup { extends: true, put_backs: 1, ..zero_counters };
+    let in_steps = Setup { keys_vanish_in_steps: true, ..zero_counters };
+    Fencing::<3, 3>::check(HUGE, HoldsSoFar, &[extended_and_restored, in_steps, guarded(5, EXACT_CLOCKS, 2)]);
     Fencing::<3, 4>::check(HUGE, HoldsSoFar, &[Setup { first_counters: 0, ..Setup::PLAIN }]);
-    Fencing::<5, 3>::check(HUGE, HoldsSoFar, &[new]);
+    Fencing::<5, 3>::check(HUGE, HoldsSoFar, &[zero_counters]);
 }
 
 #[test]
 #[ignore = "a large model, for a release build"]
-fn large_models_with_losses_keep_their_promises() {
+fn quorum_overlap_limits_the_tolerated_data_loss_in_large_models() {
     Fencing::<3, 3>::check(LARGE, Holds, &[lossy(3, 2, Loss::All)]);
     Fencing::<3, 2>::check(LARGE, Holds, &[lossy(3, 2, Loss::Rollback)]);
     Fencing::<3, 2>::check(LARGE, Breaks, &[lossy(3, 3, Loss::All)]);
@@ -107,23 +115,23 @@ fn large_models_with_losses_keep_their_promises() {
 
 #[test]
 #[ignore = "a large model, for a release build"]
-fn large_models_with_clocks_keep_their_promises() {
-    let all_lost = Setup { losses: 3, ..guarded(6, TRUE_CLOCKS, 2) };
+fn token_order_needs_restart_guard_and_counter_ttl_to_cover_clock_skew() {
+    let all_lost = Setup { losses: 3, ..guarded(6, EXACT_CLOCKS, 2) };
     let holds = [
-        guarded(7, TRUE_CLOCKS, 2),
+        guarded(7, EXACT_CLOCKS, 2),
         all_lost,
         guarded(8, SKEWED_CLOCKS, 4),
-        expiring(7, TRUE_CLOCKS, 2),
+        expiring(7, EXACT_CLOCKS, 2),
         expiring(8, SKEWED_CLOCKS, 4),
     ];
     Fencing::<3, 2>::check(LARGE, Holds, &holds);
-    let rolled_back = Setup { losses: 2, loss: Loss::Rollback, ..guarded(6, TRUE_CLOCKS, 2) };
+    let rolled_back = Setup { losses: 2, loss: Loss::Rollback, ..guarded(6, EXACT_CLOCKS, 2) };
     Fencing::<3, 2>::check(HUGE, HoldsSoFar, &[rolled_back, guarded(8, &[0, 4], 4)]);
     let breaks = [
-        guarded(5, TRUE_CLOCKS, 1),
+        guarded(5, EXACT_CLOCKS, 1),
         guarded(7, SKEWED_CLOCKS, 3),
         guarded(8, &[0, -4], 4),
-        expiring(7, TRUE_CLOCKS, 1),
+        expiring(7, EXACT_CLOCKS, 1),
         expiring(7, SKEWED_CLOCKS, 3),
     ];
     Fencing::<3, 2>::check(LARGE, Breaks, &breaks);

@@ -1,0 +1,24 @@
+//! Takes a server's URL or `host:port` address apart, without validating it.
+//!
+//! The command uses these functions to recognize words that look like servers, so that it can explain mistakes in
+//! a list of servers. The adapter validates each URL later, when it opens the server.
+
+/// Returns whether `word` begins with the scheme of a Redis URL.
+pub(crate) fn is_url(word: &str) -> bool {
+    let is_redis = |scheme: &str| ["redis", "valkey", "unix"].iter().any(|known| scheme.starts_with(known));
+    word.trim_start().split_once("://").is_some_and(|(scheme, _)| is_redis(scheme))
+}
+
+/// Splits a URL or a `host:port` address into its host and its port, without validating it.
+pub(crate) fn host_and_port(url: &str) -> (&str, Option<u16>) {
+    let (_, address) = scheme_and_address(url);
+    let split = address.rsplit_once(':').and_then(|(host, port)| Some((host, Some(port.parse().ok()?))));
+    split.unwrap_or((address, None))
+}
+
+/// Returns the URL's scheme, which is empty if there is none, and its `host:port` part.
+pub(crate) fn scheme_and_address(url: &str) -> (&str, &str) {
+    let (scheme, rest) = url.trim().split_once("://").unwrap_or(("", url.trim()));
+    let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
+    (scheme, authority.rsplit('@').next().unwrap_or_default())
+}
