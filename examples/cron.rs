@@ -1,87 +1,98 @@
-//! A job that runs once per tick, though every replica of the service has the same timer.
+//! Runs a scheduled job at most once per tick, even though every replica of the service has the same timer.
 //!
 //! ```text
 //! cargo run --example cron
 //! cargo run --example cron -- redis://127.0.0.1:7001 redis://127.0.0.1:7002 redis://127.0.0.1:7003
 //! ```
 //!
-//! All replicas wake at the same moment. One gets the lock and runs the job; the others skip the tick. Start
-//! the second command in several terminals: the processes share the ticks.
+//! At each tick, all replicas wake up and try to acquire the same lock. One replica succeeds and runs the
+//! job, and the other replicas skip the tick. If you start the second command in several terminals, each tick
+//! runs in only one of the processes.
 //!
-//! **The lock stays after the job is done** ([`min_hold`](redlock_redis_rs::LockRequest::min_hold)). The
-//! clocks of machines differ. If a replica released the lock after a job of 10 ms, another one whose clock
-//! is 50 ms behind would find it free and run the tick again. So the lock is held for at least `hold`,
-//! which has to be longer than the difference of the clocks plus the time for which replicas try. Nobody
-//! waits for that: the keys stay on the nodes, also when the replica has ended.
+//! **The lock remains held after the job finishes**, because the replicas' clocks differ. If a replica
+//! released the lock after a 10 ms job, a replica whose clock is 50 ms behind would find the lock free and
+//! run the same tick again. [`min_hold`](redlock_redis_rs::LockRequest::min_hold) prevents this by keeping
+//! the lock for a minimum time, which must be longer than the clock skew plus `acquire_timeout`. The replica
+//! does not have to wait for that time to pass: the keys stay on the servers even if the replica exits.
 //!
-//! A replica that dies during the job does not release its lock. The lock ends with `hold` or its TTL, which
-//! are shorter than the period, and another replica takes over at the next tick. No replica repeats an
-//! unfinished job: a job that needs that stores its progress for the next tick. The job runs at most once per
-//! tick, not at least once.
+//! If a replica crashes during the job, its lock expires once both `min_hold` and the TTL have passed. Both
+//! are shorter than the period, so another replica can run the next tick. No replica repeats the unfinished
+//! job, so a job that must be completed has to store its progress for the next tick.
 
 use std::{env, error::Error as StdError, future::Future, time::Duration, time::SystemTime};
 
 use redlock_redis_rs::{Error, KeepAlive, Lease, MemoryBackend, RedisBackend, Redlock, TokioRuntime};
 use tokio::time::sleep;
 
+/// The lock name and the timing of a periodic job.
 #[derive(Clone, Copy)]
 struct Schedule {
     name: &'static str,
     period: Duration,
-    /// For how long the lock keeps others out, at least.
-    hold: Duration,
-    /// How long a replica tries. Replicas that ask at the same moment may split the nodes, so that none gets
-    /// a majority at first.
-    patience: Duration,
-    /// How long a dead replica blocks the others. A job may take longer, because its lock is extended.
+    /// The minimum time for which the lock stays held, even if the job finishes sooner.
+    min_hold: Duration,
+    /// How long a replica keeps trying to acquire the lock. One attempt is not enough, because replicas that
+    /// start at the same moment can split the vote, so that none of them gets a majority.
+    acquire_timeout: Duration,
+    /// The lock's TTL, which limits how long a crashed replica blocks the other replicas. A job may run for
+    /// longer than the TTL, because its lock is extended automatically.
     ttl: Duration,
 }
 
 const EVERY_TWO_SECONDS: Schedule = Schedule {
     name: "cron:report",
     period: Duration::from_secs(2),
-    hold: Duration::from_millis(1_000),
-    patience: Duration::from_millis(300),
+    min_hold: Duration::from_millis(1_000),
+    acquire_timeout: Duration::from_millis(300),
     ttl: Duration::from_millis(1_500),
 };
 
 impl Schedule {
-    /// Runs `job` at the ticks that this replica gets, forever. `wall` returns the time since 1970.
-    async fn run<Fut>(&self, redlock: &Redlock, wall: impl Fn() -> Duration, job: impl Fn(u64, Lease) -> Fut)
-    where
+    /// Runs `job` at every tick for which this replica acquires the lock, and never returns. `wall_clock`
+    /// must return the time since the Unix epoch.
+    async fn run<Fut>(
+        &self,
+        redlock: &Redlock,
+        wall_clock: impl Fn() -> Duration,
+        job: impl Fn(u64, Lease) -> Fut,
+    ) where
         Fut: Future<Output = ()>,
     {
-        let mut last = 0;
+        let mut last_tick = 0;
         loop {
-            // Never the same tick twice, even if a timer fires too early or the clock is set back.
-            let tick = (wall().as_millis() / self.period.as_millis()) as u64 + 1;
-            let tick = tick.max(last + 1);
-            last = tick;
-            sleep(self.start(tick).saturating_sub(wall())).await;
+            // Pick the next tick. It must come after `last_tick`, so that no tick runs twice if a timer fires
+            // early or the clock is set back.
+            let tick = (wall_clock().as_millis() / self.period.as_millis()) as u64 + 1;
+            let tick = tick.max(last_tick + 1);
+            last_tick = tick;
+            sleep(self.start_of(tick).saturating_sub(wall_clock())).await;
             if let Some(guard) = self.claim(redlock).await {
                 job(tick, guard.lease()).await;
-                // Before `hold` has passed, the lock stays. If this fails, the lock ends with its TTL, before the
-                // next tick.
+                // Unlocking leaves the keys on the servers until `min_hold` has passed. An error is harmless,
+                // because the keys then expire with their TTL, which is shorter than the period.
                 let _ = guard.unlock().await;
             }
         }
     }
 
-    /// Returns the lock, which is extended from here on, or `None` if another replica has this tick.
+    /// Tries to acquire the lock for the current tick, and returns a guard that keeps extending it. Returns
+    /// `None` if another replica holds the lock or if the request fails.
     async fn claim(&self, redlock: &Redlock) -> Option<KeepAlive> {
-        let request = redlock.lock(self.name, self.ttl).min_hold(self.hold);
-        match request.retry_forever().acquire_timeout(self.patience).await {
+        let request = redlock.lock(self.name, self.ttl).min_hold(self.min_hold);
+        match request.retry_forever().acquire_timeout(self.acquire_timeout).await {
             Ok(lock) => Some(lock.keep_alive()),
             Err(Error::Contended(_)) => None,
             Err(error) => {
-                // A tick that is skipped is better than one that runs twice.
+                // Without the lock, another replica may be running this tick. Skipping the tick is safer than
+                // running it twice.
                 eprintln!("{}: tick skipped: {error}", self.name);
                 None
             }
         }
     }
 
-    fn start(&self, tick: u64) -> Duration {
+    /// Returns the time at which `tick` starts, measured from the Unix epoch.
+    fn start_of(&self, tick: u64) -> Duration {
         self.period * u32::try_from(tick).unwrap_or(u32::MAX)
     }
 }
@@ -99,21 +110,21 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     }
     let redlock = builder.build()?;
 
-    let wall = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let wall_clock = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let process = std::process::id();
     let replica = async |number: u32| {
         let report = |tick, lease: Lease| async move {
             sleep(Duration::from_millis(10)).await;
-            // Before each step that counts.
+            // Check that the lock is still valid before each step that must not run twice.
             if lease.is_valid() {
                 println!("tick {tick}: replica {number} of process {process}");
             }
         };
-        EVERY_TWO_SECONDS.run(&redlock, wall, report).await;
+        EVERY_TWO_SECONDS.run(&redlock, wall_clock, report).await;
     };
-    let all = async { tokio::join!(replica(1), replica(2), replica(3)) };
-    // Five ticks are enough to see it.
-    let _ = tokio::time::timeout(EVERY_TWO_SECONDS.period * 5, all).await;
+    let replicas = async { tokio::join!(replica(1), replica(2), replica(3)) };
+    // The replicas would run forever, so end the demo after five ticks.
+    let _ = tokio::time::timeout(EVERY_TWO_SECONDS.period * 5, replicas).await;
     Ok(())
 }
 
@@ -128,8 +139,8 @@ mod tests {
     const HOURLY: Schedule = Schedule {
         name: "cron:hourly",
         period: Duration::from_secs(3_600),
-        hold: Duration::from_secs(60),
-        patience: Duration::from_secs(5),
+        min_hold: Duration::from_secs(60),
+        acquire_timeout: Duration::from_secs(5),
         ttl: Duration::from_secs(30),
     };
 
@@ -141,19 +152,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn every_tick_runs_exactly_once_though_the_clocks_of_the_replicas_differ() {
+    async fn each_tick_runs_exactly_once_despite_clock_skew() {
         let start = Instant::now();
         let runs = Arc::new(Mutex::new(Vec::new()));
         for (replica, redlock) in (0..5).zip(managers::<5>()) {
-            // Up to 40 seconds apart, and jobs of 10 ms.
-            let wall = move || Duration::from_secs(1_000 + 10 * replica) + start.elapsed();
+            // Each replica's clock is 10 s ahead of the previous replica's, which is far longer than the job.
+            let wall_clock = move || Duration::from_secs(1_000 + 10 * replica) + start.elapsed();
             let runs = runs.clone();
             tokio::spawn(async move {
                 let job = |tick, _| {
                     runs.lock().unwrap().push(tick);
                     sleep(Duration::from_millis(10))
                 };
-                HOURLY.run(&redlock, wall, job).await;
+                HOURLY.run(&redlock, wall_clock, job).await;
             });
         }
         sleep(HOURLY.period * 24).await;
@@ -161,31 +172,31 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_may_take_longer_than_the_ttl() {
+    async fn job_keeps_its_lock_for_longer_than_the_ttl() {
         let (start, [one, other]) = (Instant::now(), managers::<2>());
-        let wall = || start.elapsed();
-        let long = |_, lease: Lease| async move {
+        let wall_clock = || start.elapsed();
+        let long_job = |_, lease: Lease| async move {
             sleep(HOURLY.ttl * 10).await;
             assert!(lease.is_valid());
         };
-        let look = async {
+        let check_still_locked = async {
             sleep(HOURLY.period + HOURLY.ttl * 9).await;
             assert!(HOURLY.claim(&other).await.is_none());
         };
         tokio::select! {
-            () = HOURLY.run(&one, wall, long) => {}
-            () = look => {}
+            () = HOURLY.run(&one, wall_clock, long_job) => {}
+            () = check_still_locked => {}
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_replica_that_dies_is_replaced_before_the_next_tick() {
+    async fn lock_of_crashed_replica_expires_before_the_next_tick() {
         let [one, other] = managers::<2>();
-        // A process that dies neither extends nor releases.
+        // Simulate a crash: stop extending the lock, and never release it.
         HOURLY.claim(&one).await.unwrap().stop().forget();
         assert!(HOURLY.claim(&other).await.is_none());
-        // The keys outlive it by the drift.
-        sleep(HOURLY.hold * 102 / 100).await;
+        // The keys last slightly longer than `min_hold`, because of the allowance for clock drift.
+        sleep(HOURLY.min_hold * 102 / 100).await;
         assert!(HOURLY.claim(&other).await.is_some());
     }
 }

@@ -1,6 +1,7 @@
-//! A lock that one process takes and another one releases: a request handler locks an account, and a worker
-//! does the work. The worker puts a token of its own in the place of the old one, so only one worker can have
-//! the lock, however often the message is delivered.
+//! Transfers a lock from the process that acquired it to another process, which releases it. A request
+//! handler locks an account and sends the lock's parts to a worker as a message. The worker replaces the lock
+//! token on the servers with a new token, which makes the message useless. So at most one worker gets the
+//! lock, even if the message is delivered several times.
 //!
 //! ```text
 //! cargo run --example hand_over
@@ -15,10 +16,11 @@ use redlock_redis_rs::{Error, LockParts, Redlock};
 async fn main() -> Result<(), Box<dyn StdError>> {
     let redlock = redlock_examples::connect(env::args().skip(1))?;
     let message = handle_request(&redlock).await?;
-    // Here both are in one process. With the feature `serde`, the parts travel as JSON or the like. They
-    // contain the token, so send them only to those who may release the lock.
+    // In this example, the handler and the workers share one process. To send the parts to another process,
+    // enable the `serde` feature and serialize them, for example as JSON. The parts contain the secret lock
+    // token, so send them only to processes that you trust to release the lock.
     println!("worker 1: {}", work(&redlock, &message).await?);
-    // A queue may deliver a message twice.
+    // A message queue may deliver the same message twice. The second delivery must not yield a lock.
     match work(&redlock, &message).await {
         Err(Error::Lost(_)) => println!("worker 2: another worker has taken the lock"),
         other => println!("worker 2: {other:?}"),
@@ -26,11 +28,13 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     Ok(())
 }
 
+/// Locks the account, and returns the message for the worker. The lock stays held on the servers.
 async fn handle_request(redlock: &Redlock) -> Result<LockParts, Error> {
     let lock = redlock.lock("account:7", Duration::from_secs(30)).await?;
     Ok(lock.into_parts())
 }
 
+/// Takes over the lock that `message` describes, and releases it when the work is done.
 async fn work(redlock: &Redlock, message: &LockParts) -> Result<String, Error> {
     let lock = redlock.from_parts(message).await?;
     let done = format!("done, valid for another {:?}", lock.remaining());
@@ -40,11 +44,14 @@ async fn work(redlock: &Redlock, message: &LockParts) -> Result<String, Error> {
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
-async fn one_worker_gets_the_lock() {
+async fn message_delivered_twice_yields_the_lock_only_once() {
     let redlock = redlock_examples::connect([]).unwrap();
     let message = handle_request(&redlock).await.unwrap();
-    let between = redlock.try_lock("account:7", Duration::from_secs(30)).await;
-    assert!(matches!(between, Err(Error::Contended(_))), "the account stays locked: {between:?}");
+    let while_in_transit = redlock.try_lock("account:7", Duration::from_secs(30)).await;
+    assert!(
+        matches!(while_in_transit, Err(Error::Contended(_))),
+        "the account stays locked: {while_in_transit:?}"
+    );
     assert!(work(&redlock, &message).await.is_ok());
     assert!(matches!(work(&redlock, &message).await, Err(Error::Lost(_))));
 }

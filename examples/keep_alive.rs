@@ -1,5 +1,6 @@
-//! A lock that is extended in the background for as long as its guard lives: where `using` does not fit,
-//! because the lock is taken in one function and released in another.
+//! Extends a lock in the background for as long as its guard exists. Use `keep_alive` when one function
+//! acquires the lock and another function releases it. If all of the work fits into one closure, the `using`
+//! example is simpler.
 //!
 //! ```text
 //! cargo run --example keep_alive
@@ -16,8 +17,9 @@ const TTL: Duration = Duration::from_secs(1);
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn StdError>> {
     let redlock = redlock_examples::connect(env::args().skip(1))?;
-    let import = begin(&redlock).await?;
+    let import = begin_import(&redlock).await?;
     println!("the import begins");
+    // The sleep stands in for the import. An extension can fail, so watch for the loss of the lock as well.
     tokio::select! {
         () = sleep(TTL * 3) => println!("done after three times the TTL; still locked: {}", import.is_valid()),
         () = import.lost() => println!("another process may begin an import now: stop at once"),
@@ -26,19 +28,20 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     Ok(())
 }
 
-async fn begin(redlock: &Redlock) -> Result<KeepAlive, Error> {
+/// Waits until no other import is running, and returns a guard that keeps extending the import's lock.
+async fn begin_import(redlock: &Redlock) -> Result<KeepAlive, Error> {
     Ok(redlock.lock("import", TTL).retry_forever().await?.keep_alive())
 }
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
-async fn there_is_one_import_until_its_guard_is_dropped() {
+async fn second_import_waits_until_the_first_guard_is_dropped() {
     let redlock = redlock_examples::connect([]).unwrap();
-    let import = begin(&redlock).await.unwrap();
-    let next = begin(&redlock);
+    let import = begin_import(&redlock).await.unwrap();
+    let next = begin_import(&redlock);
     tokio::pin!(next);
     let waited = tokio::time::timeout(TTL * 10, &mut next).await;
-    assert!(waited.is_err() && import.is_valid(), "it is extended");
+    assert!(waited.is_err() && import.is_valid(), "the guard should keep extending the first lock");
     drop(import);
     assert!(next.await.unwrap().is_valid());
 }

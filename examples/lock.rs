@@ -1,4 +1,5 @@
-//! A lock, from taking it to releasing it.
+//! Follows one lock from acquisition to release. The example acquires the lock, shows that a second attempt
+//! fails while the lock is held, extends the lock, and releases it.
 //!
 //! ```text
 //! cargo run --example lock
@@ -28,15 +29,19 @@ async fn work(redlock: &Redlock) -> Result<UnlockOutcome, Error> {
     }
 
     lock.extend(ttl).await?;
-    // A lock is a lease: check it right before each step that must not run twice.
+    // A lock expires when its TTL runs out, even if the work is not finished. Check that the lock is still
+    // valid right before each step that must not run twice.
     println!("still valid: {}", lock.is_valid());
     lock.unlock().await
 }
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
-async fn the_lock_is_held_and_then_free() {
+async fn lock_excludes_other_calls_until_it_is_released() {
     let redlock = redlock_examples::connect([]).unwrap();
     assert_eq!(work(&redlock).await.unwrap(), UnlockOutcome::Released);
-    assert!(redlock.try_lock("report", Duration::from_secs(10)).await.is_ok(), "it is free again");
+    assert!(
+        redlock.try_lock("report", Duration::from_secs(10)).await.is_ok(),
+        "the lock should be free again"
+    );
 }

@@ -1,5 +1,6 @@
-//! How many locks a process can keep alive: takes that many as fast as it can, and reports how many of them
-//! it still holds, and how many extensions the servers answer.
+//! Measures how many locks one process can keep alive. The example acquires the given number of locks as fast
+//! as it can, and keeps extending them for the given number of seconds. Every five seconds, it prints how
+//! many locks are still valid and how many extensions each server handles per second.
 //!
 //! ```text
 //! cargo run --release --example many_locks -- 100000 60 redis://127.0.0.1:7001 redis://127.0.0.1:7002 ...
@@ -19,10 +20,10 @@ use redlock_redis_rs::{
 use tokio::{task::JoinSet, time::sleep};
 
 const TTL: Duration = Duration::from_secs(10);
-/// How often it reports.
-const EVERY: Duration = Duration::from_secs(5);
-/// Tasks that take locks, each one after the other.
-const TAKERS: usize = 256;
+/// The time between two progress reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of tasks that acquire locks concurrently. Each task acquires its locks one at a time.
+const TASKS: usize = 256;
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -42,15 +43,15 @@ async fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let redlock = redlock_redis_rs::open(urls)?;
 
     let start = Instant::now();
-    let held = take(&redlock, locks).await;
+    let held = acquire_locks(&redlock, locks).await;
     let took = start.elapsed();
     println!("{} of {locks} locks taken in {took:.1?}", held.len());
 
-    let mut before = scripts_run(urls).await?;
-    for _ in 0..seconds.div_ceil(EVERY.as_secs()) {
+    let mut before = count_script_calls(urls).await?;
+    for _ in 0..seconds.div_ceil(REPORT_INTERVAL.as_secs()) {
         let start = Instant::now();
-        sleep(EVERY).await;
-        let (after, took) = (scripts_run(urls).await?, start.elapsed());
+        sleep(REPORT_INTERVAL).await;
+        let (after, took) = (count_script_calls(urls).await?, start.elapsed());
         let rate = (after - before) as f64 / urls.len() as f64 / took.as_secs_f64();
         let valid = held.iter().filter(|held| held.is_valid()).count();
         println!("{valid} held; {rate:.0} extensions a second on each node");
@@ -59,13 +60,14 @@ async fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-async fn take(redlock: &Redlock, locks: usize) -> Vec<KeepAlive> {
-    let mut takers = JoinSet::new();
-    for taker in 0..TAKERS {
+/// Tries to acquire `locks` different locks, and returns a keep-alive guard for each lock that it acquired.
+async fn acquire_locks(redlock: &Redlock, locks: usize) -> Vec<KeepAlive> {
+    let mut tasks = JoinSet::new();
+    for task in 0..TASKS {
         let redlock = redlock.clone();
-        takers.spawn(async move {
+        tasks.spawn(async move {
             let mut held = Vec::new();
-            for number in (taker..locks).step_by(TAKERS) {
+            for number in (task..locks).step_by(TASKS) {
                 if let Ok(lock) = redlock.lock(format!("many:{number}"), TTL).await {
                     held.push(lock.keep_alive());
                 }
@@ -73,17 +75,19 @@ async fn take(redlock: &Redlock, locks: usize) -> Vec<KeepAlive> {
             held
         });
     }
-    takers.join_all().await.into_iter().flatten().collect()
+    tasks.join_all().await.into_iter().flatten().collect()
 }
 
-/// By all of the servers together.
-async fn scripts_run(urls: &[String]) -> Result<u64, Box<dyn Error>> {
+/// Returns the total number of `EVAL` commands that the servers have run. Each extension is one `EVAL` on
+/// each server, so the growth of this number counts the extensions.
+async fn count_script_calls(urls: &[String]) -> Result<u64, Box<dyn Error>> {
     let mut scripts = 0;
     for url in urls {
         let client = redis::Client::open(url.as_str())?;
-        // Under so much load an answer takes its time.
-        let patient = AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
-        let mut connection = client.get_multiplexed_async_connection_with_config(&patient).await?;
+        // Turn off the timeouts, because the servers reply slowly under this load.
+        let no_timeouts =
+            AsyncConnectionConfig::new().set_connection_timeout(None).set_response_timeout(None);
+        let mut connection = client.get_multiplexed_async_connection_with_config(&no_timeouts).await?;
         let stats: String = redis::cmd("INFO").arg("commandstats").query_async(&mut connection).await?;
         let calls = stats.lines().find_map(|line| line.strip_prefix("cmdstat_eval:calls="));
         let calls = calls.and_then(|line| line.split(',').next()).ok_or("the server counts no scripts")?;
@@ -94,10 +98,10 @@ async fn scripts_run(urls: &[String]) -> Result<u64, Box<dyn Error>> {
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
-async fn all_locks_are_held_for_longer_than_their_ttl() {
+async fn all_locks_stay_valid_for_longer_than_their_ttl() {
     let redlock = redlock_examples::connect([]).unwrap();
-    let held = take(&redlock, 2 * TAKERS + 1).await;
-    assert_eq!(held.len(), 2 * TAKERS + 1);
+    let held = acquire_locks(&redlock, 2 * TASKS + 1).await;
+    assert_eq!(held.len(), 2 * TASKS + 1);
     sleep(TTL * 3).await;
     assert!(held.iter().all(KeepAlive::is_valid));
 }

@@ -1,4 +1,5 @@
-//! Several resources in one lock: all of them or none, so the order of their names does not matter.
+//! Locks several resources with one call. The call acquires either all of the resources or none, so two
+//! clients cannot deadlock by listing the same names in a different order.
 //!
 //! ```text
 //! cargo run --example several_resources
@@ -23,7 +24,8 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     Ok(())
 }
 
-/// Locks the account for a moment. An answer of this kind is old as soon as it is there.
+/// Returns whether the account is free, by locking it and releasing it again. Do not rely on such a check in
+/// real code, because another client can lock the account right afterwards.
 async fn is_free(redlock: &Redlock, account: &str) -> Result<bool, Error> {
     match redlock.try_lock(account, TTL).await {
         Ok(lock) => lock.unlock().await.map(|_| true),
@@ -34,13 +36,13 @@ async fn is_free(redlock: &Redlock, account: &str) -> Result<bool, Error> {
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
-async fn a_lock_holds_all_of_its_resources_or_none() {
+async fn lock_acquires_all_of_its_resources_or_none() {
     let redlock = redlock_examples::connect([]).unwrap();
     let transfer = redlock.lock(["account:1", "account:2"], TTL).await.unwrap();
     let overlapping = redlock.try_lock(["account:3", "account:2"], TTL).await;
     assert!(matches!(overlapping, Err(Error::Contended(_))), "{overlapping:?}");
     assert!(!is_free(&redlock, "account:1").await.unwrap());
-    assert!(is_free(&redlock, "account:3").await.unwrap(), "the lock that was refused left nothing behind");
+    assert!(is_free(&redlock, "account:3").await.unwrap(), "the refused call should leave no key behind");
     transfer.unlock().await.unwrap();
     assert!(is_free(&redlock, "account:2").await.unwrap());
 }

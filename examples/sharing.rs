@@ -1,4 +1,6 @@
-//! Sharing: one of several machines, a bound on how many do something, and readers beside each other.
+//! Shows three ways to let several clients work at the same time. `lock_any` acquires any one name from a
+//! list, such as a free GPU. A semaphore limits how many clients do something at once. A shared (read-write)
+//! lock admits either many readers or one writer.
 //!
 //! ```text
 //! cargo run --example sharing
@@ -15,27 +17,32 @@ const TTL: Duration = Duration::from_secs(10);
 async fn main() -> Result<(), Box<dyn StdError>> {
     let redlock = redlock_examples::connect(env::args().skip(1))?;
 
+    // Each call locks one GPU that is still free.
     let gpus = ["gpu:0", "gpu:1", "gpu:2"];
     let (one, other) = (redlock.lock_any(gpus, TTL).await?, redlock.lock_any(gpus, TTL).await?);
     println!("two trainings run, on {} and on {}", one.resources(), other.resources());
 
+    // The semaphore has two permits, so at most two exports run at once.
     let exports = redlock.semaphore("exports", 2);
     let running = [exports.try_lock(TTL).await?, exports.try_lock(TTL).await?];
     println!("a third export {}", outcome(&exports.try_lock(TTL).await));
 
-    let reading = [redlock.lock("index", TTL).shared().await?, redlock.lock("index", TTL).shared().await?];
-    println!("beside {} readers, a writer {}", reading.len(), outcome(&redlock.try_lock("index", TTL).await));
+    // Readers can hold the lock together. A writer is refused until all of them have released it.
+    let readers = [redlock.lock("index", TTL).shared().await?, redlock.lock("index", TTL).shared().await?];
+    println!("beside {} readers, a writer {}", readers.len(), outcome(&redlock.try_lock("index", TTL).await));
 
-    for lock in [one, other].into_iter().chain(running).chain(reading) {
+    for lock in [one, other].into_iter().chain(running).chain(readers) {
         lock.unlock().await?;
     }
     println!("alone, a writer {}", outcome(&redlock.try_lock("index", TTL).await));
+    // The writer's lock was dropped, so it is released in the background. Wait for that before exiting.
     redlock.idle().await;
     Ok(())
 }
 
-fn outcome(tried: &Result<Lock, Error>) -> String {
-    match tried {
+/// Describes the result of an attempt, as the end of a sentence.
+fn outcome(result: &Result<Lock, Error>) -> String {
+    match result {
         Ok(_) => "gets its lock".to_owned(),
         Err(error) => format!("does not: {error}"),
     }
@@ -43,12 +50,12 @@ fn outcome(tried: &Result<Lock, Error>) -> String {
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
-async fn readers_share_and_a_writer_does_not() {
+async fn readers_share_the_lock_and_exclude_a_writer() {
     let redlock = redlock_examples::connect([]).unwrap();
-    let reading = redlock.lock("index", TTL).shared().await.unwrap();
-    let beside = redlock.lock("index", TTL).shared().await.unwrap();
+    let first_reader = redlock.lock("index", TTL).shared().await.unwrap();
+    let second_reader = redlock.lock("index", TTL).shared().await.unwrap();
     assert!(outcome(&redlock.try_lock("index", TTL).await).starts_with("does not: \"index\" is held"));
-    reading.unlock().await.unwrap();
-    beside.unlock().await.unwrap();
+    first_reader.unlock().await.unwrap();
+    second_reader.unlock().await.unwrap();
     assert_eq!(outcome(&redlock.try_lock("index", TTL).await), "gets its lock");
 }

@@ -1,5 +1,6 @@
-//! A routine under a lock: the lock is extended while the routine runs, and released afterwards. When the
-//! lock is lost, the routine is dropped at its next await.
+//! Runs a closure under a lock. `using` acquires the lock, extends it while the closure's future runs, and
+//! releases it afterwards. If the lock is lost, `using` cancels the work by dropping the future at its next
+//! `await`.
 //!
 //! ```text
 //! cargo run --example using
@@ -11,7 +12,7 @@ use std::{env, error::Error, time::Duration};
 use redlock_redis_rs::Lease;
 use tokio::time::sleep;
 
-/// Shorter than the report takes.
+/// The lock's TTL. It is deliberately shorter than the report takes, so that the lock has to be extended.
 const TTL: Duration = Duration::from_secs(1);
 const ROWS: u32 = 20;
 
@@ -39,21 +40,21 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_report_may_take_longer_than_the_ttl() {
+    async fn report_can_run_for_longer_than_the_ttl() {
         let redlock = redlock_examples::connect([]).unwrap();
         assert_eq!(redlock.using("nightly-report", TTL, report).await.unwrap(), ROWS);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_report_ends_with_its_lock() {
+    async fn report_is_cancelled_when_its_lock_is_lost() {
         let runtime = TokioRuntime::current();
         let nodes = [(); 3].map(|()| MemoryBackend::new(runtime.clone()));
         let redlock = Redlock::builder(runtime).nodes(nodes.clone()).build().unwrap();
-        let lose = async {
+        let shut_down_nodes = async {
             sleep(TTL / 2).await;
             nodes.iter().for_each(MemoryBackend::shut_down);
         };
-        let (report, ()) = tokio::join!(redlock.using("nightly-report", TTL, report), lose);
+        let (report, ()) = tokio::join!(redlock.using("nightly-report", TTL, report), shut_down_nodes);
         assert!(matches!(report, Err(Error::Lost(_))), "{report:?}");
     }
 }

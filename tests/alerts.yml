@@ -1,5 +1,6 @@
-# What Prometheus makes of docs/alerts.yml; tests/alerts runs it. Scrapes are a minute apart. The first sample of each
-# series is what a new lock manager shows.
+# Unit tests for the alerting rules in docs/alerts.yml, run by tests/alerts. Each test gives Prometheus some series with
+# one sample per minute, and checks which alerts fire at given times. The first sample of a series is the value that a
+# newly created lock manager reports.
 rule_files: [../docs/alerts.yml]
 evaluation_interval: 1m
 tests:
@@ -10,7 +11,8 @@ tests:
         values: 0x5 1x30
       - series: redlock_lost_total{job="app", instance="a", manager="reports", reason="expired"}
         values: 0x35
-      # A series that begins with its first loss has not increased: this is why a manager shows its counters at zero.
+      # This series first appears with the value 1, so Prometheus sees no increase and no alert fires for instance b. To
+      # avoid missing the first lost lock in this way, a lock manager publishes its counters at zero from the start.
       - series: redlock_lost_total{job="app", instance="b", manager="reports", reason="gone"}
         values: _x5 1x30
     alert_rule_test:
@@ -63,19 +65,20 @@ tests:
         values: 1x10 0x20 1x20
       - series: redlock_node_healthy{job="app", instance="b", node="n0"}
         values: 1x10 0x20 1x20
-      # It has asked no node since long before.
+      # Instance c is idle, so it still reports n0 as healthy. That stale value must not suppress the alert.
       - series: redlock_node_healthy{job="app", instance="c", node="n0"}
         values: 1x50
       - series: redlock_node_requests_total{job="app", instance="a", node="n0", verb="acquire", outcome="granted"}
         values: 0+60x10 600x20 600+60x20
       - series: redlock_node_requests_total{job="app", instance="a", node="n0", verb="acquire", outcome="indeterminate"}
         values: 0x10 0+60x20 1200x20
-      # Another node is down for a moment.
+      # Node n1 is down for only one sample, which must not fire the alert.
       - series: redlock_node_healthy{job="app", instance="a", node="n1"}
         values: 1x10 0 1x40
       - series: redlock_node_requests_total{job="app", instance="a", node="n1", verb="acquire", outcome="granted"}
         values: 0+60x50
-      # And the only process of this job last found one down, and has asked nothing since.
+      # The only instance of this job last saw n0 down, but has sent no requests since. Its stale value must not fire
+      # the alert.
       - series: redlock_node_healthy{job="idle", instance="d", node="n0"}
         values: 0x50
       - series: redlock_node_requests_total{job="idle", instance="d", node="n0", verb="acquire", outcome="indeterminate"}
@@ -93,7 +96,7 @@ tests:
   - name: one lock is held for more than an hour, and many short ones beside it are not
     interval: 1m
     input_series:
-      # Since the start of the fifth minute; the clock of these tests starts at 0.
+      # This lock is acquired at the timestamp 300 (the test's clock starts at 0), and is held for 70 minutes.
       - series: redlock_oldest_lock_timestamp_seconds{job="app", instance="a", manager="reports"}
         values: 0x4 300x70 0x20
       - series: redlock_oldest_lock_timestamp_seconds{job="app", instance="a", manager="web"}

@@ -1,24 +1,28 @@
-//! Leader election: one process at a time leads. When it dies, hangs or loses its servers, another takes
-//! over.
+//! Implements leader election, in which the process that holds a lock is the leader. If the leader crashes,
+//! hangs or cannot reach the servers, another process takes over.
 //!
 //! ```text
 //! cargo run --example leader
 //! cargo run --example leader -- redis://127.0.0.1:7001 redis://127.0.0.1:7002 redis://127.0.0.1:7003
 //! ```
 //!
-//! The first command runs three candidates on nodes in memory, and stops two of the three nodes for a while.
-//! The second is one candidate: start it in several terminals, and kill the one that leads.
+//! The first command runs three candidates on in-memory nodes, and pauses two of the three nodes for a while.
+//! The second command runs a single candidate. Start it in several terminals, and kill the process that
+//! leads.
 //!
-//! **Nobody leads by mistake.** The leader's lock is extended while it leads. If that fails, the leading
-//! routine is dropped at an await before the lock ends, and only then can another candidate win.
+//! **A leader stops before its lock expires.** The lock is extended for as long as the leader's future runs.
+//! If the extensions fail, that future is dropped at an `await` before the lock expires. No other candidate
+//! can acquire the lock until then.
 //!
-//! **How long there is no leader.** When a leader resigns, the next one leads after a round trip. When it
-//! dies, its lock has to end first: that takes the TTL at most. A shorter TTL needs more extensions, and
-//! gives up the lead in a shorter outage.
+//! **Failover takes up to one TTL.** If a leader resigns, the next leader takes over after about one round
+//! trip. If a leader crashes, the other candidates have to wait until its lock expires. A shorter TTL
+//! shortens that wait, but it needs more extensions, and a shorter outage is then enough to end the
+//! leadership.
 //!
-//! **Its term** is the lock's fencing token, a number that grows from leader to leader. The leader sends it
-//! with each order that it gives, and whoever receives orders refuses one of a lower term. So an order that
-//! was delayed, or that comes from a leader that was paused and does not know yet, does no harm.
+//! **Each leader has a higher term number than the previous leader.** The term is the lock's fencing token.
+//! The leader should attach its term to every command that it sends, and each receiver should reject a
+//! command whose term is lower than the highest term it has seen. This protects against delayed commands, and
+//! against a leader that was paused and does not know yet that it has been replaced.
 
 use std::{env, error::Error as StdError, future::Future, num::NonZeroU64, time::Duration};
 
@@ -28,13 +32,14 @@ use tokio::time::{sleep, timeout};
 #[cfg(test)]
 mod tests;
 
-/// How long nobody leads after the leader died, at most.
+/// The lock's TTL, which limits how long there is no leader after the leader crashes.
 const TTL: Duration = Duration::from_secs(3);
-/// How long a process is a candidate.
-const RUN: Duration = Duration::from_secs(60);
+/// How long the example runs when it uses real servers.
+const RUN_TIME: Duration = Duration::from_secs(60);
 
-/// Runs `lead` with the term whenever this candidate is elected, and again after it resigned or lost the
-/// lead. Returns only when no retry can help.
+/// Competes for leadership, and calls `lead` with the new term each time this candidate is elected. The
+/// leader resigns by returning from `lead`. After resigning or losing the lock, the candidate competes again.
+/// This function returns only on an error that retrying cannot fix.
 async fn campaign<F, Fut>(redlock: &Redlock, election: &str, lead: F) -> Error
 where
     F: Fn(NonZeroU64, Lease) -> Fut + Send + Sync,
@@ -42,35 +47,37 @@ where
 {
     loop {
         let elected = async |lease: Lease| {
-            // Each lock of this request has one.
+            // The request below is `fenced()`, so the lease always has a fencing token.
             if let Some(term) = lease.fence() {
                 lead(term, lease).await;
             }
         };
         match redlock.using(election, TTL, elected).fenced().retry_forever().await {
-            // It resigned: the others first.
+            // The leader resigned. Wait before competing again, so that another candidate can take over.
             Ok(()) => sleep(TTL).await,
-            // It is a candidate again as soon as its servers are back.
+            // The leader lost its lock. Compete again at once: the next request keeps retrying until the
+            // servers are reachable.
             Err(Error::Lost(_)) => {}
             Err(error) => return error,
         }
     }
 }
 
-/// Reports when the lead ends, in whichever way.
-struct Lead {
+/// Prints a line when a leadership begins and when it ends. The second line is printed on drop, so that it
+/// appears even if the leader's future is cancelled.
+struct Leadership {
     candidate: String,
     term: NonZeroU64,
 }
 
-impl Lead {
+impl Leadership {
     fn begin(candidate: String, term: NonZeroU64) -> Self {
         println!("{candidate} leads, term {term}");
         Self { candidate, term }
     }
 }
 
-impl Drop for Lead {
+impl Drop for Leadership {
     fn drop(&mut self) {
         println!("{} no longer leads, term {}", self.candidate, self.term);
     }
@@ -79,31 +86,33 @@ impl Drop for Lead {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn StdError>> {
     let urls: Vec<String> = env::args().skip(1).collect();
-    if urls.is_empty() { in_memory().await } else { candidate(&urls).await }
+    if urls.is_empty() { run_in_memory().await } else { run_candidate(&urls).await }
 }
 
-async fn candidate(urls: &[String]) -> Result<(), Box<dyn StdError>> {
+/// Runs this process as one candidate on the servers at `urls`.
+async fn run_candidate(urls: &[String]) -> Result<(), Box<dyn StdError>> {
     let redlock = redlock_redis_rs::open(urls)?;
     let process = format!("process {}", std::process::id());
     let lead = async |term, _| {
-        let _lead = Lead::begin(process.clone(), term);
-        sleep(RUN).await;
+        let _leadership = Leadership::begin(process.clone(), term);
+        sleep(RUN_TIME).await;
     };
-    match timeout(RUN, campaign(&redlock, "leader", lead)).await {
+    match timeout(RUN_TIME, campaign(&redlock, "leader", lead)).await {
         Ok(error) => Err(error.into()),
         Err(_) => Ok(()),
     }
 }
 
-async fn in_memory() -> Result<(), Box<dyn StdError>> {
+/// Runs three candidates on in-memory nodes, and pauses a majority of the nodes for four seconds.
+async fn run_in_memory() -> Result<(), Box<dyn StdError>> {
     let runtime = TokioRuntime::current();
     let nodes = [(); 3].map(|()| MemoryBackend::new(runtime.clone()));
-    // As in three processes, each has a lock manager of its own.
+    // Give each candidate its own lock manager, as if the candidates were separate processes.
     let manager = || Redlock::builder(runtime.clone()).nodes(nodes.clone()).build();
     let managers = [manager()?, manager()?, manager()?];
     let candidate = async |number: usize| {
         let lead = async |term, _| {
-            let _lead = Lead::begin(format!("candidate {number}"), term);
+            let _leadership = Leadership::begin(format!("candidate {number}"), term);
             sleep(Duration::from_secs(4)).await;
             println!("candidate {number} resigns");
         };

@@ -1,3 +1,7 @@
+//! Tests leader election on in-memory nodes with a paused clock. Each candidate runs `campaign` in its own
+//! task and records when its terms start and end. A candidate panics if it is elected while another candidate
+//! still leads.
+
 use std::sync::{
     Arc, Mutex,
     atomic::{AtomicUsize, Ordering},
@@ -7,8 +11,8 @@ use tokio::time::Instant;
 
 use super::*;
 
-/// Nodes with the candidates' lock managers.
-fn fleet(candidates: usize) -> ([MemoryBackend; 3], Vec<Redlock>) {
+/// Creates three in-memory nodes, and a lock manager on those nodes for each candidate.
+fn nodes_and_managers(candidates: usize) -> ([MemoryBackend; 3], Vec<Redlock>) {
     let runtime = TokioRuntime::current();
     let nodes = [(); 3].map(|()| MemoryBackend::new(runtime.clone()));
     nodes.iter().for_each(|node| node.delay_requests(Duration::from_millis(1)));
@@ -17,23 +21,26 @@ fn fleet(candidates: usize) -> ([MemoryBackend; 3], Vec<Redlock>) {
     (nodes, managers)
 }
 
-/// What the candidates did.
+/// A record of all leaderships, which the candidates share.
 #[derive(Clone, Default)]
 struct Record {
+    /// The number of candidates that are leading right now.
     leading: Arc<AtomicUsize>,
+    /// The term number and start time of each leadership.
     terms: Arc<Mutex<Vec<(NonZeroU64, Instant)>>>,
     /// The candidates, in the order in which they led.
     leaders: Arc<Mutex<Vec<usize>>>,
+    /// The end time of each leadership.
     ended: Arc<Mutex<Vec<Instant>>>,
 }
 
 impl Record {
-    /// Leads for `how_long`.
-    async fn lead(self, term: NonZeroU64, how_long: Duration) {
-        assert_eq!(self.leading.fetch_add(1, Ordering::SeqCst), 0, "another one leads");
+    /// Acts as the leader for `lead_time`, and records the start and the end of the leadership.
+    async fn lead(self, term: NonZeroU64, lead_time: Duration) {
+        assert_eq!(self.leading.fetch_add(1, Ordering::SeqCst), 0, "two candidates lead at once");
         self.terms.lock().unwrap().push((term, Instant::now()));
-        let _end = End(self);
-        sleep(how_long).await;
+        let _end = RecordEndOnDrop(self);
+        sleep(lead_time).await;
     }
 
     fn terms(&self) -> Vec<(NonZeroU64, Instant)> {
@@ -41,22 +48,24 @@ impl Record {
     }
 }
 
-struct End(Record);
+/// Records the end of a leadership when it is dropped, whether the leader resigned or was cancelled.
+struct RecordEndOnDrop(Record);
 
-impl Drop for End {
+impl Drop for RecordEndOnDrop {
     fn drop(&mut self) {
         self.0.leading.fetch_sub(1, Ordering::SeqCst);
         self.0.ended.lock().unwrap().push(Instant::now());
     }
 }
 
-fn run(managers: Vec<Redlock>, record: &Record, how_long: Duration) {
+/// Spawns a candidate for each lock manager. Each leader resigns after `lead_time`.
+fn spawn_candidates(managers: Vec<Redlock>, record: &Record, lead_time: Duration) {
     for (candidate, redlock) in managers.into_iter().enumerate() {
         let record = record.clone();
         tokio::spawn(async move {
             let lead = |term, _| {
                 record.leaders.lock().unwrap().push(candidate);
-                record.clone().lead(term, how_long)
+                record.clone().lead(term, lead_time)
             };
             panic!("{}", campaign(&redlock, "leader", lead).await);
         });
@@ -64,10 +73,10 @@ fn run(managers: Vec<Redlock>, record: &Record, how_long: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_resigns_is_followed_at_once_by_another_one_of_a_higher_term() {
-    let (_nodes, managers) = fleet(3);
+async fn resigning_leader_is_replaced_at_once_with_a_higher_term() {
+    let (_nodes, managers) = nodes_and_managers(3);
     let record = Record::default();
-    run(managers, &record, TTL * 3);
+    spawn_candidates(managers, &record, TTL * 3);
     sleep(TTL * 20).await;
     let terms = record.terms();
     assert!(terms.len() >= 6, "{terms:?}");
@@ -79,28 +88,28 @@ async fn who_resigns_is_followed_at_once_by_another_one_of_a_higher_term() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_dies_is_followed_when_its_lock_ends() {
-    let (_nodes, mut managers) = fleet(3);
+async fn crashed_leader_is_replaced_when_its_lock_expires() {
+    let (_nodes, mut managers) = nodes_and_managers(3);
     let dead = managers.pop().unwrap();
-    // A process that dies neither extends nor releases.
+    // Simulate a crashed leader, which neither extends nor releases its lock.
     let lock = dead.lock("leader", TTL).fenced().await.unwrap();
-    let (old, died) = (lock.fence().unwrap(), Instant::now());
+    let (old_term, died) = (lock.fence().unwrap(), Instant::now());
     lock.forget();
     let record = Record::default();
-    run(managers, &record, TTL * 3);
+    spawn_candidates(managers, &record, TTL * 3);
     sleep(TTL * 2).await;
     let (term, start) = record.terms()[0];
-    assert!(term > old);
+    assert!(term > old_term);
     assert!(start >= died + TTL - Duration::from_millis(10) && start < died + TTL + TTL / 4);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_loses_a_majority_of_the_nodes_no_longer_leads_before_another_one_may() {
-    let (nodes, managers) = fleet(2);
+async fn leader_without_a_quorum_steps_down_within_the_ttl() {
+    let (nodes, managers) = nodes_and_managers(2);
     let record = Record::default();
-    run(managers, &record, Duration::MAX);
+    spawn_candidates(managers, &record, Duration::MAX);
     sleep(TTL * 3).await;
-    assert_eq!(record.terms().len(), 1, "one leads, however long");
+    assert_eq!(record.terms().len(), 1, "the first leader should still be leading");
     let stopped = Instant::now();
     nodes[1..].iter().for_each(MemoryBackend::stop);
     sleep(TTL).await;

@@ -1,9 +1,15 @@
-//! A node that is a folder: on a disk of its own, or on a mount from another machine. Copy it to write a
-//! backend of your own.
+//! A backend that uses a directory as its server. Each directory should be on a separate disk, or on a mount
+//! from a separate machine. The backend keeps all keys in one JSON file, which each request reads and
+//! rewrites under an exclusive file lock. You can copy this module as a starting point for your own backend.
+//! The clause numbers in the comments refer to the contract in the documentation of `LockBackend`.
 //!
-//! It has two limits. Keys expire by the wall clock, so machines that share the folders need clocks that do
-//! not jump, and that differ by much less than the shortest TTL. And the locks and renames of the file system
-//! have to work between these machines, as those of local file systems and of NFS 4 do.
+//! This backend has two limitations:
+//!
+//! * Keys expire by the wall clock. If several machines share the directories, their clocks must not jump,
+//!   and the clock skew must be much smaller than the shortest TTL.
+//!
+//! * File locks and atomic renames must work across those machines. Local file systems and NFS 4 provide
+//!   both.
 
 use std::{
     collections::BTreeMap,
@@ -21,54 +27,62 @@ use redlock_core::{
 };
 use tokio::{sync::oneshot, time::timeout};
 
-/// From each resource to its token, and to the time when it expires, in milliseconds of the wall clock.
+/// Maps each locked resource to its lock token and its expiry time, in milliseconds since the Unix epoch.
 type Keys = BTreeMap<String, (String, u64)>;
 
+/// A node that stores its locks in one directory.
 #[derive(Debug)]
-pub(crate) struct LockFolder {
+pub(crate) struct LockDirectory {
     name: String,
+    /// Sends requests to the thread that does this node's file I/O.
     queue: mpsc::Sender<Request>,
 }
 
+/// A queued request, which the node's thread calls with the path of the directory.
 type Request = Box<dyn FnOnce(&Path) + Send>;
 
-impl LockFolder {
-    /// Touches no file: a folder that is missing is no error here.
-    pub(crate) fn open(folder: impl Into<PathBuf>) -> Self {
-        let folder = folder.into();
-        let name = folder.display().to_string();
+impl LockDirectory {
+    /// Creates a node for `directory`. This function accesses no files, so it succeeds even if the directory
+    /// does not exist.
+    pub(crate) fn open(directory: impl Into<PathBuf>) -> Self {
+        let directory = directory.into();
+        let name = directory.display().to_string();
         let (queue, requests) = mpsc::channel::<Request>();
-        // One thread for each node runs the requests in order (clause 5). It ends with its backend.
-        thread::spawn(move || requests.iter().for_each(|request| request(&folder)));
+        // A single thread runs all of the node's requests, so they take effect in order (clause 5). The
+        // thread exits when the backend is dropped.
+        thread::spawn(move || requests.iter().for_each(|request| request(&directory)));
         Self { name, queue }
     }
 
-    /// Queues a change of the keys at the first poll, before it awaits anything, so requests keep their
-    /// order.
-    async fn ask<T: Send + 'static>(
+    /// Applies `change` to the keys on the node's thread, and waits up to `time_limit` for the result.
+    /// `change` receives the keys, the resource names, the lock token and the current time.
+    ///
+    /// The request is queued before the first `await`, so requests run in the order in which they were first
+    /// polled (clause 5).
+    async fn submit<T: Send + 'static>(
         &self,
-        (names, token, within): (&Resources, &Token, Duration),
+        (names, token, time_limit): (&Resources, &Token, Duration),
         change: impl FnOnce(&mut Keys, &[String], &str, u64) -> T + Send + 'static,
     ) -> Result<T, BackendError> {
-        let (names, token, deadline) = (names.clone(), token.clone(), Instant::now() + within);
+        let (names, token, deadline) = (names.clone(), token.clone(), Instant::now() + time_limit);
         let (sender, answer) = oneshot::channel();
-        let request = move |folder: &Path| {
+        let request = move |directory: &Path| {
             let change = |keys: &mut Keys, now| change(keys, names.as_slice(), token.as_str(), now);
-            let _ = sender.send(run(folder, deadline, change));
+            let _ = sender.send(update_keys(directory, deadline, change));
         };
         let _ = self.queue.send(Box::new(request));
-        match timeout(within, answer).await {
+        match timeout(time_limit, answer).await {
             Ok(Ok(Ok(Some(reply)))) => Ok(reply),
             Ok(Ok(Err(error))) => {
-                Err(BackendError::new(class(&error), "cannot use the folder").with_source(error))
+                Err(BackendError::new(classify(&error), "cannot use the folder").with_source(error))
             }
-            _ => Err(BackendError::timed_out(within)),
+            _ => Err(BackendError::timed_out(time_limit)),
         }
     }
 }
 
 #[async_trait]
-impl LockBackend for LockFolder {
+impl LockBackend for LockDirectory {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         let ttl = request.ttl.as_millis() as u64;
         let change = move |keys: &mut Keys, names: &[String], token: &str, now: u64| {
@@ -76,12 +90,13 @@ impl LockBackend for LockFolder {
                 return AcquireReply::Refused;
             }
             for name in names {
-                // A key that has our token already keeps its end (clause 3).
+                // If the key already holds this token, the request is a repeat and must not change the key's
+                // expiry time (clause 3).
                 keys.entry(name.clone()).or_insert_with(|| (token.to_owned(), now + ttl));
             }
             AcquireReply::Granted
         };
-        self.ask((request.resources, request.token, request.timeout), change).await
+        self.submit((request.resources, request.token, request.timeout), change).await
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
@@ -91,12 +106,13 @@ impl LockBackend for LockFolder {
                 return AcquireReply::Refused;
             }
             for name in names {
-                // Never shorter (clause 4).
-                keys.entry(name.clone()).and_modify(|(_, end)| *end = (now + ttl).max(*end));
+                // An extension must never make a key expire sooner (clause 4).
+                keys.entry(name.clone())
+                    .and_modify(|(_, expires_at)| *expires_at = (now + ttl).max(*expires_at));
             }
             AcquireReply::Granted
         };
-        self.ask((request.resources, request.token, request.timeout), change).await
+        self.submit((request.resources, request.token, request.timeout), change).await
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
@@ -105,7 +121,7 @@ impl LockBackend for LockFolder {
             keys.retain(|name, (holder, _)| holder != token || !names.contains(name));
             if before - keys.len() == names.len() { ReleaseReply::Removed } else { ReleaseReply::NotHeld }
         };
-        self.ask((request.resources, request.token, request.timeout), change).await
+        self.submit((request.resources, request.token, request.timeout), change).await
     }
 
     fn name(&self) -> Option<&str> {
@@ -113,16 +129,18 @@ impl LockBackend for LockFolder {
     }
 }
 
-/// Changes the keys of a folder, while it excludes all other processes (clause 2). Returns `None` when the
-/// deadline has passed (clause 7).
-fn run<T>(
-    folder: &Path,
+/// Reads the directory's keys, applies `change`, and writes the keys back. A file lock excludes all other
+/// processes meanwhile, which makes the change atomic (clause 2). Returns `None` without changing anything if
+/// `deadline` has passed by the time the file lock is acquired (clause 7).
+fn update_keys<T>(
+    directory: &Path,
     deadline: Instant,
     change: impl FnOnce(&mut Keys, u64) -> T,
 ) -> io::Result<Option<T>> {
-    let (file, new) = (folder.join("keys"), folder.join("keys.new"));
-    // The lock ends when the file is closed. From Rust 1.89 on, `File` itself has it.
-    let lock = File::options().create(true).append(true).open(folder.join("lock"))?;
+    let (file, new_file) = (directory.join("keys"), directory.join("keys.new"));
+    // Closing the file releases the file lock. With Rust 1.89 or newer, you can use `File::lock` instead of
+    // the `fs4` crate.
+    let lock = File::options().create(true).append(true).open(directory.join("lock"))?;
     fs4::FileExt::lock(&lock)?;
     if Instant::now() >= deadline {
         return Ok(None);
@@ -133,22 +151,23 @@ fn run<T>(
     };
     let before = keys.clone();
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(io::Error::other)?.as_millis() as u64;
-    keys.retain(|_, (_, end)| *end > now);
+    keys.retain(|_, (_, expires_at)| *expires_at > now);
     let reply = change(&mut keys, now);
     if keys != before {
-        // The file is renamed once it is complete and on disk: after a crash it has the old keys or the new
-        // ones.
-        fs::write(&new, serde_json::to_vec(&keys)?)?;
-        File::open(&new)?.sync_all()?;
-        fs::rename(&new, &file)?;
+        // Write a new file, flush it to disk, and only then rename it over the old file. After a crash, the
+        // directory therefore contains either the old keys or the new keys, never a partial file.
+        fs::write(&new_file, serde_json::to_vec(&keys)?)?;
+        File::open(&new_file)?.sync_all()?;
+        fs::rename(&new_file, &file)?;
         #[cfg(unix)]
-        File::open(folder)?.sync_all()?;
+        File::open(directory)?.sync_all()?;
     }
     Ok(Some(reply))
 }
 
-/// Whether a person has to fix it, or whether the outcome is unknown (clause 8).
-fn class(error: &io::Error) -> BackendErrorKind {
+/// Classifies an I/O error for the lock manager (clause 8). `Rejected` means that an operator has to fix the
+/// problem, and `Indeterminate` means that the request may or may not have taken effect.
+fn classify(error: &io::Error) -> BackendErrorKind {
     match error.kind() {
         ErrorKind::PermissionDenied | ErrorKind::InvalidData => BackendErrorKind::Rejected,
         _ => BackendErrorKind::Indeterminate,

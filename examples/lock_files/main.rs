@@ -1,11 +1,13 @@
-//! A lock on three folders, without any server: a backend of your own, checked by the conformance suite.
+//! Locks a resource on three directories instead of three Redis servers. `backend.rs` implements the custom
+//! backend. This file acquires a lock with that backend, and then runs the conformance suite, which checks
+//! the backend against the `LockBackend` contract.
 //!
 //! ```text
-//! cargo run --example lock_files                           # on temporary folders
-//! cargo run --example lock_files -- /mnt/a /mnt/b /mnt/c   # on yours, on three disks or mounts
+//! cargo run --example lock_files                           # uses temporary directories
+//! cargo run --example lock_files -- /mnt/a /mnt/b /mnt/c   # uses your directories, one per disk or mount
 //! ```
 //!
-//! Run the second one twice at the same time to see one process wait for the other.
+//! Run the second command twice at the same time to see one process wait for the other.
 
 mod backend;
 #[cfg(test)]
@@ -15,25 +17,30 @@ use std::{env, error::Error, fs, path::PathBuf, time::Duration};
 
 use redlock_core::{Redlock, TokioRuntime, conformance};
 
-use self::backend::LockFolder;
+use self::backend::LockDirectory;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let temporary = tempfile::tempdir()?;
-    let mut folders: Vec<PathBuf> = env::args_os().skip(1).map(PathBuf::from).collect();
-    if folders.is_empty() {
-        folders = ["a", "b", "c"].map(|name| temporary.path().join(name)).into();
+    let mut directories: Vec<PathBuf> = env::args_os().skip(1).map(PathBuf::from).collect();
+    if directories.is_empty() {
+        directories = ["a", "b", "c"].map(|name| temporary.path().join(name)).into();
     }
-    folders.iter().try_for_each(fs::create_dir_all)?;
+    directories.iter().try_for_each(fs::create_dir_all)?;
 
     let runtime = TokioRuntime::current();
-    let redlock = Redlock::builder(runtime.clone()).nodes(folders.iter().map(LockFolder::open)).build()?;
+    let redlock =
+        Redlock::builder(runtime.clone()).nodes(directories.iter().map(LockDirectory::open)).build()?;
     let ttl = Duration::from_secs(10);
 
     let lock = redlock.lock("report", ttl).retry_forever().await?;
-    println!("locked on {} folders for {:?}", folders.len(), lock.remaining());
-    for folder in &folders {
-        println!("  {}: {}", folder.display(), fs::read_to_string(folder.join("keys")).unwrap_or_default());
+    println!("locked on {} folders for {:?}", directories.len(), lock.remaining());
+    for directory in &directories {
+        println!(
+            "  {}: {}",
+            directory.display(),
+            fs::read_to_string(directory.join("keys")).unwrap_or_default()
+        );
     }
     match redlock.try_lock("report", ttl).await {
         Ok(_) => return Err("two clients hold the lock".into()),
@@ -42,7 +49,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tokio::time::sleep(Duration::from_secs(1)).await;
     println!("unlocked: {:?}", lock.unlock().await?);
 
-    let checked = LockFolder::open(temporary.path());
-    println!("the contract: {}", conformance::check(&checked, &runtime).await?);
+    let backend_under_test = LockDirectory::open(temporary.path());
+    println!("the contract: {}", conformance::check(&backend_under_test, &runtime).await?);
     Ok(())
 }

@@ -1,3 +1,6 @@
+//! Tests the directory backend on temporary directories. The conformance suite checks the `LockBackend`
+//! contract while it injects faults, and a test with two processes checks mutual exclusion between processes.
+
 use std::{fs::File, path::Path, process::Command, sync::Mutex};
 
 use redlock_core::{
@@ -8,19 +11,21 @@ use tempfile::TempDir;
 
 use super::*;
 
+/// The suite may skip only the checks for optional abilities that this backend lacks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_folder_keeps_the_contract_also_when_it_is_locked_by_others_or_gone() {
-    let folder = Folder { folder: tempfile::tempdir().unwrap(), held: Mutex::default() };
+async fn directory_backend_passes_the_conformance_suite_with_faults() {
+    let directory = FaultyDirectory { parent: tempfile::tempdir().unwrap(), file_lock: Mutex::default() };
     let runtime = TokioRuntime::current();
-    let [backend, second] = [(); 2].map(|()| LockFolder::open(folder.folder.path().join("node")));
-    folder.create();
-    // Each request writes a file through to the disk, and others may keep that busy.
-    let patience = Duration::from_secs(60);
-    let suite = Suite::new(&backend, &runtime).node(&folder).second(&second).timeout(patience);
+    let [backend, second] = [(); 2].map(|()| LockDirectory::open(directory.parent.path().join("node")));
+    directory.create();
+    // Use a long timeout, because each request flushes a file to a disk that other processes may keep busy.
+    let timeout = Duration::from_secs(60);
+    let suite = Suite::new(&backend, &runtime).node(&directory).second(&second).timeout(timeout);
     let passed = suite.check().await.unwrap();
     let skipped = passed.skipped();
-    // What a folder cannot do, how many checks that leaves out, and what else keeps one of those from a result.
-    let abilities = [
+    // Each entry is part of the reason for which the suite skips checks, and the number of checks that it
+    // should skip for that reason. On a slow machine, the suite may give "too busy" as the reason instead.
+    let expected_skips = [
         ("cannot inspect keys", 1),
         ("counts its commands", 2),
         ("cannot take over locks", 5),
@@ -30,107 +35,116 @@ async fn a_folder_keeps_the_contract_also_when_it_is_locked_by_others_or_gone() 
         ("how long its server has been running", 2),
     ];
     for (check, reason) in skipped {
-        let known = abilities.iter().any(|(ability, _)| reason.contains(ability));
+        let known = expected_skips.iter().any(|(expected, _)| reason.contains(expected));
         assert!(known || reason.contains("too busy"), "{check}: {reason}");
     }
-    assert_eq!(skipped.len(), abilities.iter().map(|(_, checks)| checks).sum::<usize>(), "{skipped:?}");
-    assert_eq!(fs::read_to_string(folder.node().join("keys")).unwrap(), "{}", "nothing is left behind");
+    assert_eq!(skipped.len(), expected_skips.iter().map(|(_, checks)| checks).sum::<usize>(), "{skipped:?}");
+    assert_eq!(fs::read_to_string(directory.path().join("keys")).unwrap(), "{}", "no key should remain");
 }
 
+/// Runs the test binary twice as a child process. Each child runs this same test, sees the environment
+/// variable, and increments a shared counter under the lock.
 #[test]
 fn two_processes_exclude_each_other() {
-    if let Some(folders) = env::var_os(FOLDERS) {
-        return one_of_two_processes(folders.as_ref());
+    if let Some(directory) = env::var_os(DIRECTORY_VARIABLE) {
+        return run_child_process(directory.as_ref());
     }
-    let folders = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let processes = [(); 2].map(|()| {
         let mut process = Command::new(env::current_exe().unwrap());
-        process.args(["--exact", "tests::two_processes_exclude_each_other"]).env(FOLDERS, folders.path());
+        process
+            .args(["--exact", "tests::two_processes_exclude_each_other"])
+            .env(DIRECTORY_VARIABLE, directory.path());
         process.spawn().unwrap()
     });
     for mut process in processes {
         assert!(process.wait().unwrap().success());
     }
-    let counted = fs::read_to_string(folders.path().join("counter")).unwrap();
-    assert_eq!(counted, (2 * ROUNDS).to_string(), "no increment is lost");
+    let counted = fs::read_to_string(directory.path().join("counter")).unwrap();
+    assert_eq!(counted, (2 * INCREMENTS).to_string(), "an increment was lost");
 }
 
-/// Counts in a file, which is only right as long as no other process does so at the same time.
+/// Increments the counter in a file `INCREMENTS` times, each time under the lock. An increment is lost if the
+/// other process holds the lock at the same time.
 #[tokio::main(flavor = "current_thread")]
-async fn one_of_two_processes(folders: &Path) {
-    // One node: with several, an error would only show where a quorum of them makes it at once.
+async fn run_child_process(directory: &Path) {
+    // Use a single node. With several nodes, a bug in the backend would show only if it occurred on a quorum
+    // of the nodes at once.
     let redlock = Redlock::builder(TokioRuntime::current())
-        .node(LockFolder::open(folders))
+        .node(LockDirectory::open(directory))
         .node_timeout(Duration::from_secs(10))
         .retry_forever()
         .retry_delay(Duration::from_millis(2))
         .retry_jitter(Duration::from_millis(1))
         .build()
         .unwrap();
-    for _ in 0..ROUNDS {
+    for _ in 0..INCREMENTS {
         let lock = redlock.lock("counter", Duration::from_secs(60)).await.unwrap();
-        let counted = fs::read_to_string(folders.join("counter")).map_or(0, |text| text.parse().unwrap());
+        let counted = fs::read_to_string(directory.join("counter")).map_or(0, |text| text.parse().unwrap());
         tokio::time::sleep(Duration::from_millis(5)).await;
-        fs::write(folders.join("counter"), (counted + 1).to_string()).unwrap();
+        fs::write(directory.join("counter"), (counted + 1).to_string()).unwrap();
         lock.unlock().await.unwrap();
     }
 }
 
 #[test]
-fn the_three_verbs_are_short() {
+fn backend_trait_implementation_stays_under_60_lines() {
     let source = include_str!("backend.rs");
     let start = source.find("impl LockBackend").unwrap();
-    let verbs = &source[start..][..source[start..].find("\n}\n").unwrap()];
-    assert!(verbs.lines().count() < 60, "{}", verbs.lines().count());
+    let implementation = &source[start..][..source[start..].find("\n}\n").unwrap()];
+    assert!(implementation.lines().count() < 60, "{}", implementation.lines().count());
 }
 
-/// A folder that others can lock, and that can be moved away.
+/// Lets the conformance suite inject faults into a node's directory. Holding the directory's file lock
+/// simulates a paused server, and moving the directory away simulates a server that is down.
 #[derive(Debug)]
-struct Folder {
-    folder: TempDir,
-    held: Mutex<Option<File>>,
+struct FaultyDirectory {
+    parent: TempDir,
+    file_lock: Mutex<Option<File>>,
 }
 
-impl Folder {
-    fn node(&self) -> PathBuf {
-        self.folder.path().join("node")
+impl FaultyDirectory {
+    fn path(&self) -> PathBuf {
+        self.parent.path().join("node")
     }
 
-    fn away(&self) -> PathBuf {
-        self.folder.path().join("away")
+    fn moved_path(&self) -> PathBuf {
+        self.parent.path().join("away")
     }
 
     fn create(&self) {
-        fs::create_dir(self.node()).unwrap();
+        fs::create_dir(self.path()).unwrap();
     }
 }
 
 #[async_trait]
-impl NodeControl for Folder {
+impl NodeControl for FaultyDirectory {
     async fn stop(&self) -> FaultOutcome {
-        let lock = lock_file(&self.node());
+        let lock = lock_file(&self.path());
         fs4::FileExt::lock(&lock).unwrap();
-        *self.held.lock().unwrap() = Some(lock);
+        *self.file_lock.lock().unwrap() = Some(lock);
         FaultOutcome::Done
     }
 
     async fn resume(&self) {
-        *self.held.lock().unwrap() = None;
+        *self.file_lock.lock().unwrap() = None;
     }
 
     async fn shut_down(&self) -> FaultOutcome {
-        fs::rename(self.node(), self.away()).unwrap();
+        fs::rename(self.path(), self.moved_path()).unwrap();
         FaultOutcome::Done
     }
 
     async fn start(&self) {
-        fs::rename(self.away(), self.node()).unwrap();
+        fs::rename(self.moved_path(), self.path()).unwrap();
     }
 }
 
-fn lock_file(folder: &Path) -> File {
-    File::options().create(true).append(true).open(folder.join("lock")).unwrap()
+fn lock_file(directory: &Path) -> File {
+    File::options().create(true).append(true).open(directory.join("lock")).unwrap()
 }
 
-const FOLDERS: &str = "REDLOCK_LOCK_FILES_TEST";
-const ROUNDS: u64 = 50;
+/// The environment variable that marks a child process and gives it the path of the shared directory.
+const DIRECTORY_VARIABLE: &str = "REDLOCK_LOCK_FILES_TEST";
+/// The number of times that each child process increments the counter.
+const INCREMENTS: u64 = 50;

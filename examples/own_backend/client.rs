@@ -1,5 +1,6 @@
-//! A client of Redis and Valkey, and a node over it. The core has the commands, their replies, the meaning of
-//! each error, and when to connect.
+//! A minimal client for Redis and Valkey, and the glue that turns it into a backend. The client only opens a
+//! TCP connection, encodes commands and decodes replies. `redlock_core::redis::Node` does the rest: it
+//! chooses the commands, interprets replies and errors, and decides when to reconnect.
 
 use std::{io, pin::Pin, sync::Arc, time::Duration};
 
@@ -13,11 +14,12 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-/// A connection, by its queue: commands, and where their replies go.
+/// A handle to one TCP connection. It queues each encoded command, together with a channel for the reply, for
+/// the task that owns the socket.
 #[derive(Clone)]
 pub(crate) struct Connection(mpsc::UnboundedSender<(Vec<u8>, oneshot::Sender<Value>)>);
 
-/// A server as a node, by its address.
+/// Creates a node for the server at `address`, which has the form `host:port`.
 pub(crate) fn node(address: String) -> Node<Connection> {
     let connect = Arc::new(move || -> BoxFuture<_> { Box::pin(Connection::open(address.clone())) });
     Node::server(connect, None)
@@ -32,7 +34,8 @@ impl Connection {
         let (queue, commands) = mpsc::unbounded_channel();
         tokio::spawn(drive(stream, commands));
         let mut connection = Self(queue);
-        // A server that is stopped accepts connections, too.
+        // Wait for a reply to `PING` before using the connection, because the operating system accepts
+        // connections even for a server that is paused.
         connection.send(b"PING\r\n".to_vec(), Duration::MAX).await?;
         Ok(connection)
     }
@@ -58,10 +61,10 @@ impl ClientConnection for Connection {
     async fn send(&mut self, packed: Vec<u8>, _: Duration) -> Result<Value, BackendError> {
         let (sender, reply) = oneshot::channel();
         drop(self.0.send((packed, sender)));
-        let ended = |_| {
+        let closed = |_| {
             BackendError::new(BackendErrorKind::Indeterminate, "the connection was closed").disconnected()
         };
-        reply.await.map_err(ended)
+        reply.await.map_err(closed)
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {
@@ -69,8 +72,9 @@ impl ClientConnection for Connection {
     }
 }
 
-/// Writes the commands, and reads the replies in their order, until either fails or the connection is
-/// dropped.
+/// Writes the queued commands to the socket, and passes each reply to the caller that is waiting for it.
+/// Redis replies in the order of the commands, so each reply belongs to the oldest waiting caller. Returns
+/// when reading or writing fails, or when the last `Connection` handle is dropped.
 async fn drive(stream: TcpStream, mut commands: mpsc::UnboundedReceiver<(Vec<u8>, oneshot::Sender<Value>)>) {
     let (replies, mut stream) = stream.into_split();
     let (sent, mut waiting) = mpsc::unbounded_channel();
@@ -84,7 +88,7 @@ async fn drive(stream: TcpStream, mut commands: mpsc::UnboundedReceiver<(Vec<u8>
     let reading = async {
         let mut replies = BufReader::new(replies);
         while let Some(reply) = waiting.recv().await {
-            drop(reply.send(read(&mut replies).await?));
+            drop(reply.send(read_value(&mut replies).await?));
         }
         Ok::<_, io::Error>(())
     };
@@ -94,11 +98,14 @@ async fn drive(stream: TcpStream, mut commands: mpsc::UnboundedReceiver<(Vec<u8>
     }
 }
 
-/// Reads one value of RESP2.
-fn read(from: &mut BufReader<OwnedReadHalf>) -> Pin<Box<dyn Future<Output = io::Result<Value>> + Send + '_>> {
+/// Reads one value in the Redis protocol (RESP2). The future is boxed because the function calls itself for
+/// the elements of an array.
+fn read_value(
+    reader: &mut BufReader<OwnedReadHalf>,
+) -> Pin<Box<dyn Future<Output = io::Result<Value>> + Send + '_>> {
     Box::pin(async move {
         let mut line = String::new();
-        from.read_line(&mut line).await?;
+        reader.read_line(&mut line).await?;
         let Some((kind, rest)) = line.trim_end().split_at_checked(1) else {
             return Err(io::ErrorKind::UnexpectedEof.into());
         };
@@ -110,14 +117,14 @@ fn read(from: &mut BufReader<OwnedReadHalf>) -> Pin<Box<dyn Future<Output = io::
             "$" => {
                 let length = usize::try_from(number()?).map_err(io::Error::other)?;
                 let mut text = Vec::new();
-                from.take(length as u64 + 2).read_to_end(&mut text).await?;
+                reader.take(length as u64 + 2).read_to_end(&mut text).await?;
                 text.truncate(length);
                 Value::Text(text)
             }
             "*" => {
                 let mut values = Vec::new();
                 for _ in 0..number()? {
-                    values.push(read(from).await?);
+                    values.push(read_value(reader).await?);
                 }
                 Value::Array(values)
             }

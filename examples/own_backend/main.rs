@@ -1,10 +1,12 @@
-//! A backend over a client of your own: here one that is written from scratch.
+//! Shows how to use a Redis client library that has no adapter yet. `client.rs` contains a small client that
+//! is written from scratch, and this file acquires a lock through that client.
 //!
 //! ```text
 //! cargo run --example own_backend -- 127.0.0.1:7001 127.0.0.1:7002 127.0.0.1:7003
 //! ```
 //!
-//! Copy `client.rs`, and `tests.rs`, in which the conformance suite checks it.
+//! To support your own client library, copy and adapt `client.rs`. Copy `tests.rs` too, which runs the
+//! conformance suite against the backend.
 
 mod client;
 #[cfg(test)]

@@ -1,3 +1,6 @@
+//! Runs the conformance suite against the custom client and a real `redis-server` process. `Server`
+//! implements `NodeControl`, so that the suite can also check the backend while the server is paused or down.
+
 use std::{
     net::TcpListener,
     process::{Child, Command, Stdio},
@@ -12,17 +15,18 @@ use redlock_core::{
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_keeps_the_contract_on_a_server_that_stops_and_ends() {
+async fn custom_client_passes_the_conformance_suite_with_faults() {
     let server = Server::start();
     let (node, second) = (client::node(server.address()), client::node(server.address()));
     let runtime = TokioRuntime::current();
     let passed = Suite::new(&node, &runtime).node(&server).second(&second).check().await.unwrap();
+    // The suite skips a check that it cannot run, so make sure that these fault checks really ran.
     for check in ["a_slow_reply_is_awaited", "a_node_that_is_down_fails_before_the_deadline"] {
         assert!(passed.passed().contains(&check), "{passed}");
     }
 }
 
-/// A server on a free port, which is ended when this is dropped.
+/// A `redis-server` process on a free port. Dropping this value kills the process.
 #[derive(Debug)]
 struct Server {
     port: u16,
@@ -32,7 +36,7 @@ struct Server {
 impl Server {
     fn start() -> Self {
         let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        Self { port, process: Mutex::new(run(port)) }
+        Self { port, process: Mutex::new(spawn_server(port)) }
     }
 
     fn address(&self) -> String {
@@ -44,14 +48,15 @@ impl Server {
         assert!(Command::new("kill").args([signal, &process]).status().unwrap().success());
     }
 
-    fn end(&self) {
+    fn kill(&self) {
         let mut process = self.process.lock().unwrap();
         let _ = process.kill();
         let _ = process.wait();
     }
 }
 
-fn run(port: u16) -> Child {
+/// Starts a server on `port`, and waits until it accepts connections.
+fn spawn_server(port: u16) -> Child {
     let program = env::var("REDIS_SERVER").unwrap_or_else(|_| "redis-server".into());
     let mut command = Command::new(&program);
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]).stdout(Stdio::null());
@@ -77,17 +82,17 @@ impl NodeControl for Server {
     }
 
     async fn shut_down(&self) -> FaultOutcome {
-        self.end();
+        self.kill();
         FaultOutcome::Done
     }
 
     async fn start(&self) {
-        *self.process.lock().unwrap() = run(self.port);
+        *self.process.lock().unwrap() = spawn_server(self.port);
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.end();
+        self.kill();
     }
 }

@@ -1,4 +1,6 @@
-//! The account that the lock guards, in a store that compares fencing tokens and in one that does not.
+//! Defines the account that the lock protects, and two in-memory implementations of it. `UnfencedAccount`
+//! accepts every write. `FencedAccount` rejects a request whose fencing token is lower than the highest token
+//! it has seen, which stops a late write from a former lock holder.
 
 use std::{
     error::Error,
@@ -9,72 +11,72 @@ use std::{
 
 use redlock_redis_rs::{FencedRegister, StaleFence, async_trait};
 
-/// A client's access to the account. With each request it shows the fencing token of its lock, if it has one.
+/// A client's handle to the account. The client passes its lock's fencing token with every request, or `None`
+/// if the lock has no fencing token.
 #[async_trait]
 pub(crate) trait Account: Send + Sync {
-    async fn read(&self, fence: Option<NonZeroU64>) -> Result<i64, Refused>;
+    async fn read(&self, fence: Option<NonZeroU64>) -> Result<i64, AccountError>;
 
-    async fn write(&self, balance: i64, fence: Option<NonZeroU64>) -> Result<(), Refused>;
+    async fn write(&self, balance: i64, fence: Option<NonZeroU64>) -> Result<(), AccountError>;
 }
 
-/// Why the account was not read or written.
+/// The reason why a read or a write of the account failed.
 #[derive(Debug)]
-pub(crate) enum Refused {
-    /// The store has seen a higher token.
-    Stale {
-        highest: NonZeroU64,
-    },
-    Failed(Box<dyn Error + Send + Sync>),
+pub(crate) enum AccountError {
+    /// The request's fencing token is outdated, because the store has already seen the token `highest`.
+    Stale { highest: NonZeroU64 },
+    /// The request failed for another reason, such as a database error or a missing fencing token.
+    Other(Box<dyn Error + Send + Sync>),
 }
 
-impl Refused {
+impl AccountError {
     pub(crate) fn no_token() -> Self {
-        Self::Failed("the request shows no fencing token".into())
+        Self::Other("the request shows no fencing token".into())
     }
 }
 
-impl From<StaleFence> for Refused {
+impl From<StaleFence> for AccountError {
     fn from(stale: StaleFence) -> Self {
         Self::Stale { highest: stale.highest }
     }
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for AccountError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Stale { highest } => write!(f, "the store has seen the token {highest}"),
-            Self::Failed(error) => error.fmt(f),
+            Self::Other(error) => error.fmt(f),
         }
     }
 }
 
-impl Error for Refused {}
+impl Error for AccountError {}
 
-/// An account in memory that does not look at tokens, as most stores.
-pub(crate) struct Plain(pub(crate) Mutex<i64>);
+/// An in-memory account that ignores fencing tokens, as most data stores do.
+pub(crate) struct UnfencedAccount(pub(crate) Mutex<i64>);
 
 #[async_trait]
-impl Account for Plain {
-    async fn read(&self, _: Option<NonZeroU64>) -> Result<i64, Refused> {
+impl Account for UnfencedAccount {
+    async fn read(&self, _: Option<NonZeroU64>) -> Result<i64, AccountError> {
         Ok(*self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    async fn write(&self, balance: i64, _: Option<NonZeroU64>) -> Result<(), Refused> {
+    async fn write(&self, balance: i64, _: Option<NonZeroU64>) -> Result<(), AccountError> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = balance;
         Ok(())
     }
 }
 
-/// An account in memory that refuses tokens that are lower than one it has seen.
-pub(crate) struct Fenced(pub(crate) FencedRegister<i64>);
+/// An in-memory account that rejects any fencing token that is lower than the highest token it has seen.
+pub(crate) struct FencedAccount(pub(crate) FencedRegister<i64>);
 
 #[async_trait]
-impl Account for Fenced {
-    async fn read(&self, fence: Option<NonZeroU64>) -> Result<i64, Refused> {
-        Ok(self.0.read(fence.ok_or_else(Refused::no_token)?)?)
+impl Account for FencedAccount {
+    async fn read(&self, fence: Option<NonZeroU64>) -> Result<i64, AccountError> {
+        Ok(self.0.read(fence.ok_or_else(AccountError::no_token)?)?)
     }
 
-    async fn write(&self, balance: i64, fence: Option<NonZeroU64>) -> Result<(), Refused> {
-        Ok(self.0.write(fence.ok_or_else(Refused::no_token)?, balance)?)
+    async fn write(&self, balance: i64, fence: Option<NonZeroU64>) -> Result<(), AccountError> {
+        Ok(self.0.write(fence.ok_or_else(AccountError::no_token)?, balance)?)
     }
 }

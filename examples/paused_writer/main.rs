@@ -1,5 +1,6 @@
-//! The accident that no lock alone can prevent, and how fencing tokens prevent it: a client is paused while
-//! it holds a lock, another one gets the lock in the meantime, and then the first one continues, and writes.
+//! Shows a lost update that a lock alone cannot prevent, and how fencing tokens prevent it. Client A is
+//! paused while it holds the lock. The lock expires, and client B acquires it and updates an account. Then A
+//! resumes, still believes that it holds the lock, and writes to the account too.
 //!
 //! ```text
 //! cargo run --example paused_writer
@@ -7,12 +8,13 @@
 //! cargo run --example paused_writer --features postgres -- --postgres postgres://user:password@127.0.0.1/test
 //! ```
 //!
-//! The story is told twice. Without tokens, the late write lands, and the other client's money is gone. With
-//! tokens, the store refuses it, and the paused client starts again.
+//! The example runs this scenario twice. Without fencing tokens, A's late write overwrites B's deposit. With
+//! fencing tokens, the store rejects the late write, and A repeats its deposit under a new lock. The scenario
+//! itself is in `story.rs`.
 //!
-//! Without the URLs of servers, the nodes of the lock are in memory. With `--postgres`, the account is a row
-//! of a table in PostgreSQL, which the example creates and drops again. The exit code is 0 when the stories
-//! end like this, 1 when they do not, and 2 when an argument is invalid or there is no such database.
+//! If you pass no server URLs, the lock uses in-memory nodes. With `--postgres`, the account is a row in a
+//! PostgreSQL table, which the example creates and drops afterwards. The exit code is 0 if both runs end as
+//! described, 1 if they do not, and 2 if an argument is invalid or the database is unavailable.
 
 mod account;
 #[cfg(feature = "postgres")]
@@ -29,7 +31,7 @@ use redlock_redis_rs::{MemoryBackend, RedisBackend, Redlock, TokioRuntime};
 
 use crate::{
     store::Store,
-    story::{Client, FROM_A, FROM_B, Failed, START, Story, TTL, unique},
+    story::{BoxError, Client, DEPOSIT_A, DEPOSIT_B, INITIAL_BALANCE, Scenario, TTL, unique_name},
     timeline::Timeline,
 };
 
@@ -39,58 +41,58 @@ async fn main() -> ExitCode {
     let (managers, store) = match prepare(arguments).await {
         Ok(prepared) => prepared,
         Err(error) => {
-            report(&*error);
+            print_error(&*error);
             return ExitCode::from(2);
         }
     };
-    let told = tell_both(&managers, &store).await;
+    let outcome = run_both_scenarios(&managers, &store).await;
     let closed = store.close().await;
-    match told.and_then(|as_it_should| closed.map(|()| as_it_should)) {
+    match outcome.and_then(|as_expected| closed.map(|()| as_expected)) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            report(&*error);
+            print_error(&*error);
             ExitCode::FAILURE
         }
     }
 }
 
-async fn prepare(arguments: impl Iterator<Item = String>) -> Result<([Redlock; 2], Store), Failed> {
+async fn prepare(arguments: impl Iterator<Item = String>) -> Result<([Redlock; 2], Store), BoxError> {
     let Arguments { postgres, urls } = Arguments::parse(arguments)?;
     Ok((managers(&urls)?, Store::open(postgres.as_deref()).await?))
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Arguments {
-    /// Where the account is, if not in memory.
+    /// The URL of the PostgreSQL database that stores the account, or `None` to keep the account in memory.
     postgres: Option<String>,
-    /// The nodes of the lock, if they are not in memory.
+    /// The URLs of the lock servers. If the list is empty, the example uses in-memory nodes.
     urls: Vec<String>,
 }
 
 impl Arguments {
     fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self, String> {
-        let mut found = Self::default();
+        let mut parsed = Self::default();
         while let Some(argument) = arguments.next() {
             match argument.as_str() {
-                "--postgres" => found.postgres = Some(arguments.next().ok_or("--postgres needs a URL")?),
+                "--postgres" => parsed.postgres = Some(arguments.next().ok_or("--postgres needs a URL")?),
                 option if option.starts_with('-') => return Err(format!("there is no option {option}")),
-                _ => found.urls.push(argument),
+                _ => parsed.urls.push(argument),
             }
         }
-        Ok(found)
+        Ok(parsed)
     }
 }
 
-/// The lock managers of two processes, on the same nodes.
-fn managers(urls: &[String]) -> Result<[Redlock; 2], Failed> {
+/// Creates two lock managers on the same nodes, as if the two clients were separate processes.
+fn managers(urls: &[String]) -> Result<[Redlock; 2], BoxError> {
     let runtime = TokioRuntime::current();
     let memory: Vec<MemoryBackend> =
         (0..if urls.is_empty() { 3 } else { 0 }).map(|_| MemoryBackend::new(runtime.clone())).collect();
-    let manager = || -> Result<Redlock, Failed> {
+    let manager = || -> Result<Redlock, BoxError> {
         let mut builder = Redlock::builder(runtime.clone()).nodes(memory.clone());
         for (position, url) in (1..).zip(urls) {
-            // The URL itself may have a password in it.
+            // An error names the server by its position, because its URL may contain a password.
             let server = RedisBackend::open(url.as_str());
             builder = builder.node(server.map_err(|error| format!("server {position}: {error}"))?);
         }
@@ -99,35 +101,38 @@ fn managers(urls: &[String]) -> Result<[Redlock; 2], Failed> {
     Ok([manager()?, manager()?])
 }
 
-/// Returns whether both stories ended as they should.
-async fn tell_both(managers: &[Redlock; 2], store: &Store) -> Result<bool, Failed> {
-    let expected = START + FROM_A + FROM_B;
+/// Runs the scenario first without fencing tokens and then with them. Returns whether the first run lost B's
+/// deposit and the second run kept it.
+async fn run_both_scenarios(managers: &[Redlock; 2], store: &Store) -> Result<bool, BoxError> {
+    let expected = INITIAL_BALANCE + DEPOSIT_A + DEPOSIT_B;
     println!(
-        "Two processes pay into one account, A pays {FROM_A} and B pays {FROM_B}. Each takes the lock, reads \
-         the balance,\nand writes the sum. The balance is {START}, so it should be {expected} in the end. But A \
-         is paused while it has\nthe lock, for longer than the {} ms for which the lock lives.",
+        "Two processes pay into one account, A pays {DEPOSIT_A} and B pays {DEPOSIT_B}. Each takes the lock, \
+         reads the balance,\nand writes the sum. The balance is {INITIAL_BALANCE}, so it should be \
+         {expected} in the end. But A is paused while it has\nthe lock, for longer than the {} ms for which \
+         the lock lives.",
         TTL.as_millis()
     );
 
     println!("\n1. The lock alone\n");
-    let lock_alone = story(managers, store, false).await?.tell(&Timeline::begin()).await?;
-    println!("\n{}", lock_alone.without_tokens());
+    let lock_alone = new_scenario(managers, store, false).await?.run(&Timeline::begin()).await?;
+    println!("\n{}", lock_alone.explain_unfenced_run());
 
     println!("\n2. The lock with fencing tokens, and a store that compares them\n");
-    let with_tokens = story(managers, store, true).await?.tell(&Timeline::begin()).await?;
-    println!("\n{}", with_tokens.with_tokens());
-    Ok(lock_alone.is_accident() && with_tokens.is_prevented())
+    let with_tokens = new_scenario(managers, store, true).await?.run(&Timeline::begin()).await?;
+    println!("\n{}", with_tokens.explain_fenced_run());
+    Ok(lock_alone.deposit_was_lost() && with_tokens.fencing_saved_deposit())
 }
 
-async fn story(managers: &[Redlock; 2], store: &Store, fenced: bool) -> Result<Story, Failed> {
+/// Sets up one run of the scenario, with a new account and a new lock name.
+async fn new_scenario(managers: &[Redlock; 2], store: &Store, fenced: bool) -> Result<Scenario, BoxError> {
     let [a, b] = store.account(fenced).await?;
     let [redlock_a, redlock_b] = managers.clone();
     let (a, b) = (Client { redlock: redlock_a, account: a }, Client { redlock: redlock_b, account: b });
-    Ok(Story { a, b, resource: unique("paused_writer:account"), fenced })
+    Ok(Scenario { a, b, resource: unique_name("paused_writer:account"), fenced })
 }
 
-/// An error with its sources, which the errors of a database do not repeat.
-fn report(error: &(dyn Error + 'static)) {
+/// Prints `error` followed by all of its sources, because a database error's own message omits the cause.
+fn print_error(error: &(dyn Error + 'static)) {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {

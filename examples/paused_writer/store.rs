@@ -1,4 +1,5 @@
-//! Where the account is: in memory, or in a database.
+//! Chooses where the account is stored: in memory, or in PostgreSQL if the user passes `--postgres`. The
+//! scenario sees only the `Account` trait, so it runs unchanged on both stores.
 
 use std::sync::{Arc, Mutex};
 
@@ -7,8 +8,8 @@ use redlock_redis_rs::FencedRegister;
 #[cfg(feature = "postgres")]
 use crate::postgres::Table;
 use crate::{
-    account::{Account, Fenced, Plain},
-    story::{Failed, START},
+    account::{Account, FencedAccount, UnfencedAccount},
+    story::{BoxError, INITIAL_BALANCE},
 };
 
 pub(crate) enum Store {
@@ -18,7 +19,7 @@ pub(crate) enum Store {
 }
 
 impl Store {
-    pub(crate) async fn open(postgres: Option<&str>) -> Result<Self, Failed> {
+    pub(crate) async fn open(postgres: Option<&str>) -> Result<Self, BoxError> {
         match postgres {
             None => Ok(Self::Memory),
             #[cfg(feature = "postgres")]
@@ -28,17 +29,18 @@ impl Store {
         }
     }
 
-    /// A new account, and the access of two clients to it.
-    pub(crate) async fn account(&self, fenced: bool) -> Result<[Arc<dyn Account>; 2], Failed> {
+    /// Creates an account, and returns a handle to it for each of the two clients. If `fenced` is set, the
+    /// account checks fencing tokens.
+    pub(crate) async fn account(&self, fenced: bool) -> Result<[Arc<dyn Account>; 2], BoxError> {
         match self {
-            Self::Memory if fenced => Ok(shared(Fenced(FencedRegister::new(START)))),
-            Self::Memory => Ok(shared(Plain(Mutex::new(START)))),
+            Self::Memory if fenced => Ok(two_handles(FencedAccount(FencedRegister::new(INITIAL_BALANCE)))),
+            Self::Memory => Ok(two_handles(UnfencedAccount(Mutex::new(INITIAL_BALANCE)))),
             #[cfg(feature = "postgres")]
-            Self::Postgres(table) => table.account(START, fenced).await,
+            Self::Postgres(table) => table.account(INITIAL_BALANCE, fenced).await,
         }
     }
 
-    pub(crate) async fn close(self) -> Result<(), Failed> {
+    pub(crate) async fn close(self) -> Result<(), BoxError> {
         match self {
             Self::Memory => Ok(()),
             #[cfg(feature = "postgres")]
@@ -47,7 +49,7 @@ impl Store {
     }
 }
 
-fn shared(account: impl Account + 'static) -> [Arc<dyn Account>; 2] {
+fn two_handles(account: impl Account + 'static) -> [Arc<dyn Account>; 2] {
     let account: Arc<dyn Account> = Arc::new(account);
     [account.clone(), account]
 }

@@ -1,4 +1,7 @@
-//! The story: two clients pay into an account under a lock, and one of them is paused while it holds it.
+//! The scenario of the `paused_writer` example, in which two clients deposit money into one account under a
+//! lock. Client A reads the balance and is then paused until its lock has expired. Client B acquires the lock
+//! and makes its deposit. When A resumes, it writes a balance that is based on its outdated read. One task
+//! plays both clients in turn, so the steps always happen in the same order.
 
 use std::{
     error::Error,
@@ -12,7 +15,7 @@ use redlock_redis_rs::{Lock, Redlock};
 use tokio::time::sleep;
 
 use crate::{
-    account::{Account, Refused},
+    account::{Account, AccountError},
     timeline::{
         Timeline,
         Who::{self, A, B},
@@ -20,74 +23,78 @@ use crate::{
 };
 
 pub(crate) const TTL: Duration = Duration::from_secs(1);
-pub(crate) const START: i64 = 100;
-pub(crate) const FROM_A: i64 = 10;
-pub(crate) const FROM_B: i64 = 50;
+pub(crate) const INITIAL_BALANCE: i64 = 100;
+pub(crate) const DEPOSIT_A: i64 = 10;
+pub(crate) const DEPOSIT_B: i64 = 50;
 
-pub(crate) type Failed = Box<dyn Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn Error + Send + Sync>;
 
-/// One of the two processes: a lock manager of its own, and its own access to the account.
+/// One of the two simulated processes, with its own lock manager and its own handle to the account.
 pub(crate) struct Client {
     pub(crate) redlock: Redlock,
     pub(crate) account: Arc<dyn Account>,
 }
 
-pub(crate) struct Story {
+/// The setup for one run of the scenario.
+pub(crate) struct Scenario {
     pub(crate) a: Client,
     pub(crate) b: Client,
     pub(crate) resource: String,
-    /// Whether the locks have fencing tokens.
+    /// Whether the clients request fencing tokens with their locks.
     pub(crate) fenced: bool,
 }
 
-/// How it ended.
+/// The result of one run of the scenario.
 #[derive(Debug)]
 pub(crate) struct Ending {
     pub(crate) balance: i64,
-    /// What the store said to the late write.
-    pub(crate) refused: Option<Refused>,
-    /// The tokens of the locks, in the order in which the clients got them.
+    /// The error with which the store rejected A's late write, or `None` if the store accepted the write.
+    pub(crate) refused: Option<AccountError>,
+    /// The fencing tokens, in the order in which the clients acquired their locks.
     pub(crate) fences: Vec<NonZeroU64>,
 }
 
-impl Story {
-    pub(crate) async fn tell(&self, timeline: &Timeline) -> Result<Ending, Failed> {
+impl Scenario {
+    /// Runs the scenario, and prints each step to `timeline`.
+    pub(crate) async fn run(&self, timeline: &Timeline) -> Result<Ending, BoxError> {
         let (a, b) = (&self.a, &self.b);
         let lock_a = self.lock(a, A, timeline).await?;
         let seen_by_a = a.account.read(lock_a.fence()).await?;
-        timeline.say_balance(A, &format!("reads {seen_by_a}"), seen_by_a);
-        timeline.say(A, &format!("checks: its lock is {}", validity(&lock_a)));
+        timeline.log_with_balance(A, &format!("reads {seen_by_a}"), seen_by_a);
+        timeline.log(A, &format!("checks: its lock is {}", validity(&lock_a)));
 
-        // From here on nothing of A runs: it is a garbage collection, a virtual machine that moves, a
-        // laptop that is closed. A keep-alive would not help, as it would stand still, too.
-        timeline.say(A, "is paused");
+        // A's whole process now stops running, as it would during a long garbage collection, a virtual
+        // machine migration or a laptop's sleep. `keep_alive` would not help, because its background task
+        // would be paused too.
+        timeline.log(A, "is paused");
         sleep(TTL / 5).await;
 
-        timeline.say(B, "asks for the lock, and waits");
+        timeline.log(B, "asks for the lock, and waits");
         let lock_b = self.lock(b, B, timeline).await?;
         let seen_by_b = b.account.read(lock_b.fence()).await?;
-        timeline.say(B, &format!("reads {seen_by_b}"));
-        let sum = seen_by_b + FROM_B;
+        timeline.log(B, &format!("reads {seen_by_b}"));
+        let sum = seen_by_b + DEPOSIT_B;
         b.account.write(sum, lock_b.fence()).await?;
-        timeline.say_balance(B, &format!("adds {FROM_B}, and writes {sum}"), sum);
+        timeline.log_with_balance(B, &format!("adds {DEPOSIT_B}, and writes {sum}"), sum);
         let mut fences: Vec<NonZeroU64> = [lock_a.fence(), lock_b.fence()].into_iter().flatten().collect();
         lock_b.unlock().await?;
-        timeline.say(B, "releases the lock");
+        timeline.log(B, "releases the lock");
         sleep(TTL / 5).await;
 
-        // A continues right behind its check. It has no reason to check again.
-        timeline.say(A, "continues");
-        let sum = seen_by_a + FROM_A;
+        // A resumes just after its `is_valid` check. It cannot tell that it was paused, so it goes on to
+        // write.
+        timeline.log(A, "continues");
+        let sum = seen_by_a + DEPOSIT_A;
         let refused = match a.account.write(sum, lock_a.fence()).await {
             Ok(()) => {
-                timeline.say_balance(A, &format!("adds {FROM_A}, and writes {sum}"), sum);
+                timeline.log_with_balance(A, &format!("adds {DEPOSIT_A}, and writes {sum}"), sum);
                 None
             }
-            Err(Refused::Failed(error)) => return Err(error),
+            Err(AccountError::Other(error)) => return Err(error),
             Err(refused) => {
-                timeline.say(A, &format!("adds {FROM_A}, writes {sum}: REFUSED"));
-                timeline.say(A, "knows that it is late: starts again");
-                fences.extend(self.pay_in(timeline).await?);
+                timeline.log(A, &format!("adds {DEPOSIT_A}, writes {sum}: REFUSED"));
+                timeline.log(A, "knows that it is late: starts again");
+                fences.extend(self.retry_deposit(timeline).await?);
                 Some(refused)
             }
         };
@@ -95,59 +102,63 @@ impl Story {
         Ok(Ending { balance, refused, fences })
     }
 
-    /// A pays in, without a pause this time.
-    async fn pay_in(&self, timeline: &Timeline) -> Result<Option<NonZeroU64>, Failed> {
+    /// Repeats A's deposit under a new lock, this time without a pause. Returns the new lock's fencing token.
+    async fn retry_deposit(&self, timeline: &Timeline) -> Result<Option<NonZeroU64>, BoxError> {
         let lock = self.lock(&self.a, A, timeline).await?;
         let fence = lock.fence();
         let seen = self.a.account.read(fence).await?;
-        timeline.say(A, &format!("reads {seen}"));
-        let sum = seen + FROM_A;
+        timeline.log(A, &format!("reads {seen}"));
+        let sum = seen + DEPOSIT_A;
         self.a.account.write(sum, fence).await?;
-        timeline.say_balance(A, &format!("adds {FROM_A}, and writes {sum}"), sum);
+        timeline.log_with_balance(A, &format!("adds {DEPOSIT_A}, and writes {sum}"), sum);
         lock.unlock().await?;
         Ok(fence)
     }
 
-    async fn lock(&self, client: &Client, who: Who, timeline: &Timeline) -> Result<Lock, Failed> {
+    async fn lock(&self, client: &Client, who: Who, timeline: &Timeline) -> Result<Lock, BoxError> {
         let mut request =
-            client.redlock.lock(self.resource.as_str(), TTL).retry_forever().acquire_timeout(PATIENCE);
+            client.redlock.lock(self.resource.as_str(), TTL).retry_forever().acquire_timeout(ACQUIRE_TIMEOUT);
         if self.fenced {
             request = request.fenced();
         }
         let lock = request.await?;
-        timeline.say(who, &format!("has the lock for {} ms", TTL.as_millis()));
+        timeline.log(who, &format!("has the lock for {} ms", TTL.as_millis()));
         if let Some(fence) = lock.fence() {
-            timeline.say(who, &format!("its token: {fence}"));
+            timeline.log(who, &format!("its token: {fence}"));
         }
         Ok(lock)
     }
 }
 
 impl Ending {
-    /// B's money is gone.
-    pub(crate) fn is_accident(&self) -> bool {
-        self.refused.is_none() && self.balance == START + FROM_A
+    /// Returns whether the store accepted A's late write, which erased B's deposit.
+    pub(crate) fn deposit_was_lost(&self) -> bool {
+        self.refused.is_none() && self.balance == INITIAL_BALANCE + DEPOSIT_A
     }
 
-    /// All money is there, after a refusal, and the tokens have grown.
-    pub(crate) fn is_prevented(&self) -> bool {
-        let grow = self.fences.len() == 3 && self.fences.is_sorted_by(|earlier, later| earlier < later);
-        self.refused.is_some() && self.balance == START + FROM_A + FROM_B && grow
+    /// Returns whether fencing worked: the store rejected the late write, the balance includes both deposits,
+    /// and each of the three locks had a higher fencing token than the previous lock.
+    pub(crate) fn fencing_saved_deposit(&self) -> bool {
+        let tokens_increase =
+            self.fences.len() == 3 && self.fences.is_sorted_by(|earlier, later| earlier < later);
+        self.refused.is_some() && self.balance == INITIAL_BALANCE + DEPOSIT_A + DEPOSIT_B && tokens_increase
     }
 
-    pub(crate) fn without_tokens(&self) -> String {
-        if !self.is_accident() {
+    /// Returns the explanation to print after the run without fencing tokens.
+    pub(crate) fn explain_unfenced_run(&self) -> String {
+        if !self.deposit_was_lost() {
             return format!("This should have gone wrong, and did not: {self:?}");
         }
         format!(
-            "The {FROM_B} of B are gone: the balance is {}. A's lock was valid when A looked, and no lock can\n\
+            "The {DEPOSIT_B} of B are gone: the balance is {}. A's lock was valid when A looked, and no lock can\n\
              stop a write of somebody who has stopped looking. Nobody has noticed anything.",
             self.balance
         )
     }
 
-    pub(crate) fn with_tokens(&self) -> String {
-        if !self.is_prevented() {
+    /// Returns the explanation to print after the run with fencing tokens.
+    pub(crate) fn explain_fenced_run(&self) -> String {
+        if !self.fencing_saved_deposit() {
             return format!("The tokens should have prevented it, and have not: {self:?}");
         }
         format!(
@@ -158,8 +169,8 @@ impl Ending {
     }
 }
 
-/// A name that no other run uses at the same time.
-pub(crate) fn unique(name: &str) -> String {
+/// Appends the process ID and the current time to `name`, so that concurrent runs use different names.
+pub(crate) fn unique_name(name: &str) -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     format!("{name}_{}_{}", process::id(), now.as_micros())
 }
@@ -168,4 +179,4 @@ fn validity(lock: &Lock) -> &'static str {
     if lock.is_valid() { "valid" } else { "not valid any more" }
 }
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(20);

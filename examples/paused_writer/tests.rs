@@ -1,13 +1,18 @@
+//! Tests the `paused_writer` example. Two tests run the scenario in memory and compare its timeline with the
+//! expected text. The other tests check the argument parser, and that each store rejects outdated fencing
+//! tokens.
+
 use std::{num::NonZeroU64, sync::Arc};
 
 use super::*;
 use crate::{
-    account::{Account, Refused},
+    account::{Account, AccountError},
     story::Ending,
 };
 
-/// The lines of a story without their times, and with 1111111111111111 for the first token, and so on.
-fn told(timeline: &Timeline, ending: &Ending) -> String {
+/// Returns the printed timeline in a form that is the same in every run. The header and the timestamps are
+/// removed, the first fencing token becomes 1111111111111111, the second 2222222222222222, and so on.
+fn normalized_timeline(timeline: &Timeline, ending: &Ending) -> String {
     let mut text: String = timeline
         .lines()
         .iter()
@@ -20,18 +25,18 @@ fn told(timeline: &Timeline, ending: &Ending) -> String {
     text
 }
 
-async fn tell(fenced: bool) -> (String, Ending) {
-    let story = story(&managers(&[]).unwrap(), &Store::Memory, fenced).await.unwrap();
+async fn run_scenario(fenced: bool) -> (String, Ending) {
+    let scenario = new_scenario(&managers(&[]).unwrap(), &Store::Memory, fenced).await.unwrap();
     let timeline = Timeline::begin();
-    let ending = story.tell(&timeline).await.unwrap();
-    (told(&timeline, &ending), ending)
+    let ending = scenario.run(&timeline).await.unwrap();
+    (normalized_timeline(&timeline, &ending), ending)
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_tokens_the_late_write_lands() {
-    let (told, ending) = tell(false).await;
-    assert!(ending.is_accident(), "{ending:?}");
-    assert!(!ending.is_prevented(), "{ending:?}");
+async fn late_write_overwrites_a_deposit_without_fencing() {
+    let (printed, ending) = run_scenario(false).await;
+    assert!(ending.deposit_was_lost(), "{ending:?}");
+    assert!(!ending.fencing_saved_deposit(), "{ending:?}");
     let expected = "  \
   has the lock for 1000 ms
   reads 100                                                                       100
@@ -45,14 +50,14 @@ async fn without_tokens_the_late_write_lands() {
   continues
   adds 10, and writes 110                                                         110
 ";
-    assert_eq!(told.trim(), expected.trim());
+    assert_eq!(printed.trim(), expected.trim());
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_tokens_the_store_refuses_the_late_write_and_its_client_starts_again() {
-    let (told, ending) = tell(true).await;
-    assert!(ending.is_prevented(), "{ending:?}");
-    assert!(!ending.is_accident(), "{ending:?}");
+async fn fencing_rejects_the_late_write_and_the_client_retries() {
+    let (printed, ending) = run_scenario(true).await;
+    assert!(ending.fencing_saved_deposit(), "{ending:?}");
+    assert!(!ending.deposit_was_lost(), "{ending:?}");
     let expected = "  \
   has the lock for 1000 ms
   its token: 1111111111111111
@@ -73,50 +78,57 @@ async fn with_tokens_the_store_refuses_the_late_write_and_its_client_starts_agai
   reads 150
   adds 10, and writes 160                                                         160
 ";
-    assert_eq!(told.trim(), expected.trim());
+    assert_eq!(printed.trim(), expected.trim());
 }
 
-/// What a store has to do, whatever the locks do: `a` and `b` are two clients of it.
-async fn compares_tokens([a, b]: [Arc<dyn Account>; 2]) {
+/// Asserts that a store rejects outdated and missing fencing tokens. `a` and `b` are two clients' handles to
+/// the same account. The tokens are fixed numbers, so no lock is involved.
+async fn assert_checks_fencing_tokens([a, b]: [Arc<dyn Account>; 2]) {
     let [first, second] = [7, 1_764_000_000_000_000].map(NonZeroU64::new);
-    let stale = |refused: Result<_, Refused>| match refused.map(drop) {
-        Err(Refused::Stale { highest }) => Some(highest) == second,
+    let stale = |refused: Result<_, AccountError>| match refused.map(drop) {
+        Err(AccountError::Stale { highest }) => Some(highest) == second,
         _ => false,
     };
-    assert_eq!(a.read(first).await.unwrap(), START);
+    assert_eq!(a.read(first).await.unwrap(), INITIAL_BALANCE);
     a.write(1, first).await.unwrap();
     a.write(2, first).await.unwrap();
     assert_eq!(b.read(second).await.unwrap(), 2);
-    assert!(stale(a.write(3, first).await.map(|()| 0)), "before the second holder has written");
+    assert!(
+        stale(a.write(3, first).await.map(|()| 0)),
+        "the second holder's read should already block the first holder"
+    );
     b.write(4, second).await.unwrap();
     assert!(stale(a.write(5, first).await.map(|()| 0)));
     assert!(stale(a.read(first).await));
-    assert!(matches!(a.write(6, None).await, Err(Refused::Failed(_))), "without a token");
+    assert!(
+        matches!(a.write(6, None).await, Err(AccountError::Other(_))),
+        "a write without a fencing token should fail"
+    );
     assert_eq!(b.read(second).await.unwrap(), 4);
 }
 
 #[tokio::test]
-async fn the_store_in_memory_compares_tokens() {
-    compares_tokens(Store::Memory.account(true).await.unwrap()).await;
+async fn memory_store_rejects_outdated_fencing_tokens() {
+    assert_checks_fencing_tokens(Store::Memory.account(true).await.unwrap()).await;
 }
 
 #[cfg(feature = "postgres")]
 #[tokio::test]
 #[ignore = "needs PostgreSQL, at the URL in POSTGRES_URL"]
-async fn a_row_of_postgresql_compares_tokens() {
+async fn postgres_store_rejects_outdated_fencing_tokens() {
     let url = env::var("POSTGRES_URL").unwrap();
     let store = Store::open(Some(&url)).await.unwrap();
-    compares_tokens(store.account(true).await.unwrap()).await;
+    assert_checks_fencing_tokens(store.account(true).await.unwrap()).await;
     store.close().await.unwrap();
 }
 
 #[test]
-fn arguments_are_servers_of_the_lock_and_a_database() {
+fn arguments_are_parsed_into_server_urls_and_a_postgres_url() {
     let parse = |arguments: &[&str]| Arguments::parse(arguments.iter().map(ToString::to_string));
     assert_eq!(parse(&[]).unwrap(), Arguments::default());
-    let found = parse(&["redis://a", "--postgres", "postgres://b", "redis://c"]).unwrap();
-    assert_eq!(found.postgres.as_deref(), Some("postgres://b"));
-    assert_eq!(found.urls, ["redis://a", "redis://c"]);
+    let parsed = parse(&["redis://a", "--postgres", "postgres://b", "redis://c"]).unwrap();
+    assert_eq!(parsed.postgres.as_deref(), Some("postgres://b"));
+    assert_eq!(parsed.urls, ["redis://a", "redis://c"]);
     assert!(parse(&["--postgres"]).is_err());
     assert!(parse(&["--help"]).is_err());
 }

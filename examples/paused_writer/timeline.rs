@@ -1,4 +1,5 @@
-//! One line for each thing that happens, when it happens: what A does on the left, what B does on the right.
+//! Prints the steps of the scenario as a table, with one line for each step. The columns are the elapsed
+//! time, client A's action, client B's action and the account's balance.
 
 use std::sync::{Mutex, PoisonError};
 
@@ -10,29 +11,31 @@ pub(crate) enum Who {
     B,
 }
 
-/// The clock of a run, and its printer.
+/// Prints each step with the time since the start of the run, and keeps the lines for the tests.
 pub(crate) struct Timeline {
     start: Instant,
     lines: Mutex<Vec<String>>,
 }
 
 impl Timeline {
+    /// Starts the clock and prints the table's header.
     pub(crate) fn begin() -> Self {
         let timeline = Self { start: Instant::now(), lines: Mutex::default() };
         timeline.print(format!("{:>6}  {:<WIDTH$}  {:<WIDTH$}  balance", "ms", "A", "B"));
         timeline
     }
 
-    pub(crate) fn say(&self, who: Who, what: &str) {
+    /// Prints `what` in the column of the client `who`.
+    pub(crate) fn log(&self, who: Who, what: &str) {
         self.line(who, what, None);
     }
 
-    /// As `say`, with the balance that the account has from now on.
-    pub(crate) fn say_balance(&self, who: Who, what: &str, balance: i64) {
+    /// Prints `what` in the column of the client `who`, together with the account's balance after that step.
+    pub(crate) fn log_with_balance(&self, who: Who, what: &str, balance: i64) {
         self.line(who, what, Some(balance));
     }
 
-    /// Everything that was printed.
+    /// Returns all lines that have been printed so far.
     #[cfg(test)]
     pub(crate) fn lines(&self) -> Vec<String> {
         self.lines.lock().unwrap().clone()
@@ -55,4 +58,5 @@ impl Timeline {
     }
 }
 
+/// The width of each client's column, in characters.
 const WIDTH: usize = 36;

@@ -1,18 +1,20 @@
-//! Six workers share one account, and two of the five nodes fail during the run. Only the lock protects the
-//! account: a worker reads it, pauses, and writes it back, so two workers at a time would lose updates.
+//! A demo in which six workers compete for one lock while two of the five nodes fail. The lock protects a
+//! shared counter, the account. Each worker reads the account, sleeps, and writes it back increased by one,
+//! so an update would be lost if two workers held the lock at once.
 //!
 //! ```text
 //! cargo run --example quickstart
 //! cargo run --example quickstart -- redis://127.0.0.1:7001 redis://127.0.0.1:7002 redis://127.0.0.1:7003
 //! ```
 //!
-//! Without arguments the nodes live in the process, and it stops one and shuts down another. With the URLs of
-//! servers it fails none of them: stop, kill and continue them yourself while it runs, and watch. A server
-//! that restarts without its data has to stay away for the TTL first, 1 s here, as always with Redlock.
+//! Without arguments, the example uses in-memory nodes, pauses one of them and shuts down another. If you
+//! pass server URLs, the example causes no failures itself. You can pause, resume or kill the servers while
+//! it runs, and watch the effect. As always with Redlock, a server that has lost its data must stay down for
+//! one TTL (1 s here) before it restarts.
 //!
-//! At the end it checks from its records that no two holds overlapped and that no update was lost, and
-//! shows that rounds do not take longer while nodes are down. The exit code is 0 when all is well, 1 when it
-//! is not, and 2 when an argument is invalid.
+//! At the end, the example verifies that no two workers held the lock at the same time and that no update was
+//! lost. It also prints timings, which show that a successful attempt takes no longer while nodes are down.
+//! The exit code is 0 on success, 1 if a check or a worker fails, and 2 if an argument is invalid.
 
 mod proof;
 mod summary;
@@ -36,18 +38,19 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::{
     proof::{Proof, Span},
     summary::{Hold, Summary},
-    timeline::{Timeline, nth},
-    watch::{Health, Watched},
+    timeline::{Timeline, ordinal},
+    watch::{Health, ObservedNode},
 };
 
 const WORKERS: [&str; 6] = ["worker 1", "worker 2", "worker 3", "worker 4", "worker 5", "worker 6"];
-const HOLDS_EACH: usize = 4;
-const HOLDS: usize = WORKERS.len() * HOLDS_EACH;
+/// The number of times that each worker acquires the lock.
+const HOLDS_PER_WORKER: usize = 4;
+const TOTAL_HOLDS: usize = WORKERS.len() * HOLDS_PER_WORKER;
 
 const TTL: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(20);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(20);
 
-type Failed = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -59,75 +62,88 @@ async fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let (holds, failures) = run.clone().work().await;
+    let (holds, failures) = run.clone().run_workers().await;
     run.timeline.end();
 
     let spans: Vec<Span> = holds.iter().map(|hold| hold.span).collect();
-    let proof = Proof::new(&spans, run.account.load(Ordering::Acquire), HOLDS);
+    let proof = Proof::new(&spans, run.account.load(Ordering::Acquire), TOTAL_HOLDS);
     print!("{}", Summary { workers: &WORKERS, holds: &holds, health: &run.health });
-    println!("{proof}{}", summary::rounds(&holds));
+    println!("{proof}{}", summary::round_stats(&holds));
     for failure in &failures {
         println!("{failure}");
     }
-    if proof.holds_up() && failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if proof.is_valid() && failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// What the workers share.
+/// The state that all workers share during one run of the demo.
 struct Run {
     redlock: Redlock,
     resource: String,
+    /// The counter that the lock protects. Workers load and store it in separate steps, so that the lock is
+    /// the only thing that prevents lost updates.
     account: AtomicUsize,
     timeline: Arc<Timeline>,
     health: Arc<Health>,
-    /// The nodes that the example fails; none when they are servers.
-    ours: Vec<MemoryBackend>,
-    begun: AtomicUsize,
+    /// The in-memory nodes, in which the example causes failures. The list is empty if it uses real servers.
+    memory_nodes: Vec<MemoryBackend>,
+    /// The number of times that the lock has been acquired so far, which decides when the nodes fail.
+    acquisitions: AtomicUsize,
 }
 
 impl Run {
-    fn new(urls: &[String]) -> Result<Self, Failed> {
+    fn new(urls: &[String]) -> Result<Self, BoxError> {
         let runtime = TokioRuntime::current();
-        let mut ours = Vec::new();
+        let mut memory_nodes = Vec::new();
         let mut nodes: Vec<Arc<dyn LockBackend>> = Vec::new();
         for (position, url) in (1..).zip(urls) {
-            // The URL itself may have a password in it.
+            // An error names the argument by its position, because the URL may contain a password.
             let node =
                 RedisBackend::open(url.as_str()).map_err(|error| format!("argument {position}: {error}"))?;
             nodes.push(Arc::new(node));
         }
         if nodes.is_empty() {
-            ours.extend(["a", "b", "c", "d", "e"].map(|letter| memory_node(letter, &runtime)));
-            nodes.extend(ours.iter().map(|node| Arc::new(node.clone()) as Arc<dyn LockBackend>));
+            memory_nodes.extend(["a", "b", "c", "d", "e"].map(|letter| memory_node(letter, &runtime)));
+            nodes.extend(memory_nodes.iter().map(|node| Arc::new(node.clone()) as Arc<dyn LockBackend>));
         }
 
         let timeline = Arc::new(Timeline::new(
             nodes.iter().map(|node| node.name().unwrap_or_default().to_owned()).collect(),
         ));
         let health = Arc::new(Health::new(timeline.clone()));
-        let watched = (0..).zip(nodes).map(|(position, node)| Watched::new(node, position, health.clone()));
-        let redlock = Redlock::builder(runtime).nodes(watched).build()?;
+        let observed =
+            (0..).zip(nodes).map(|(position, node)| ObservedNode::new(node, position, health.clone()));
+        let redlock = Redlock::builder(runtime).nodes(observed).build()?;
 
         timeline.begin(&WORKERS);
-        let (resource, begun) = (unique("quickstart:account"), AtomicUsize::new(0));
-        Ok(Self { redlock, resource, account: AtomicUsize::new(0), timeline, health, ours, begun })
+        let (resource, acquisitions) = (unique_name("quickstart:account"), AtomicUsize::new(0));
+        Ok(Self {
+            redlock,
+            resource,
+            account: AtomicUsize::new(0),
+            timeline,
+            health,
+            memory_nodes,
+            acquisitions,
+        })
     }
 
-    /// Lets all workers work, and returns their holds and what went wrong.
-    async fn work(self: Arc<Self>) -> (Vec<Hold>, Vec<String>) {
+    /// Runs all workers to completion. Returns a record of each time the lock was held, sorted by start time,
+    /// and an error message for each worker that failed.
+    async fn run_workers(self: Arc<Self>) -> (Vec<Hold>, Vec<String>) {
         let mut workers = JoinSet::new();
         for (worker, name) in WORKERS.iter().enumerate() {
             let run = self.clone();
             workers.spawn(async move {
                 let mut holds = Vec::new();
-                let outcome = run.one_worker(worker, &mut holds).await;
+                let outcome = run.run_worker(worker, &mut holds).await;
                 (holds, outcome.map_err(|error| format!("{name} gave up: {error}")))
             });
         }
         let (mut holds, mut failures) = (Vec::new(), Vec::new());
         while let Some(finished) = workers.join_next().await {
             match finished {
-                Ok((mut own, outcome)) => {
-                    holds.append(&mut own);
+                Ok((mut worker_holds, outcome)) => {
+                    holds.append(&mut worker_holds);
                     failures.extend(outcome.err());
                 }
                 Err(panicked) => failures.push(format!("a worker panicked: {panicked}")),
@@ -137,68 +153,73 @@ impl Run {
         (holds, failures)
     }
 
-    async fn one_worker(&self, worker: usize, holds: &mut Vec<Hold>) -> Result<(), Failed> {
+    /// Increments the account `HOLDS_PER_WORKER` times under the lock, and records each turn in `holds`.
+    async fn run_worker(&self, worker: usize, holds: &mut Vec<Hold>) -> Result<(), BoxError> {
         let (timeline, name) = (&self.timeline, WORKERS[worker]);
-        for turn in 0..HOLDS_EACH {
-            let asked = timeline.now();
+        for turn in 0..HOLDS_PER_WORKER {
+            let requested_at = timeline.now();
             let lock = self
                 .redlock
                 .lock(&self.resource, TTL)
                 .retry_forever()
-                .acquire_timeout(PATIENCE)
+                .acquire_timeout(ACQUIRE_TIMEOUT)
                 .retry_delay(Duration::from_millis(15))
                 .retry_jitter(Duration::from_millis(10))
                 .await?;
             let from = timeline.now();
-            let round = lock.took();
-            let attempt = nth(lock.attempts());
-            timeline.say(from, name, &format!("holds, {attempt} attempt"), lock.replies());
-            self.fail_nodes();
+            let round_time = lock.took();
+            let attempt = ordinal(lock.attempts());
+            timeline.log(from, name, &format!("holds, {attempt} attempt"), lock.replies());
+            self.inject_faults();
 
             let seen = self.account.load(Ordering::Acquire);
-            sleep(varied(worker, turn)).await;
-            // A worker that was delayed for longer than the TTL must not write any more.
+            sleep(varied_delay(worker, turn)).await;
+            // If this worker was delayed until its lock expired, another worker may hold the lock now, so
+            // this worker must not write.
             if !lock.is_valid() {
                 return Err("the lock lapsed before the account was written".into());
             }
             self.account.store(seen + 1, Ordering::Release);
 
-            // Before the release is sent: from then on the next worker may hold the lock.
+            // Record the end time before sending the release. The next worker can acquire the lock before
+            // `unlock` returns, so a later timestamp could look like an overlap.
             let to = timeline.now();
             let span = Span { from, to };
-            timeline.say(to, name, &format!("releases after {} ms", span.length().as_millis()), &[]);
-            holds.push(Hold { worker, asked, span, round });
+            timeline.log(to, name, &format!("releases after {} ms", span.length().as_millis()), &[]);
+            holds.push(Hold { worker, requested_at, span, round_time });
             match lock.unlock().await {
                 Ok(UnlockOutcome::Released) => {}
-                Ok(_) => timeline.say(timeline.now(), name, "no longer held it", &[]),
-                Err(error) => timeline.say(timeline.now(), name, &format!("cannot confirm: {error}"), &[]),
+                Ok(_) => timeline.log(timeline.now(), name, "no longer held it", &[]),
+                Err(error) => timeline.log(timeline.now(), name, &format!("cannot confirm: {error}"), &[]),
             }
-            // Without a pause this worker would take the lock again before the others notice that it is free.
-            sleep(varied(worker + 1, turn)).await;
+            // Pause, so that this worker does not acquire the lock again before the other workers notice that
+            // it is free.
+            sleep(varied_delay(worker + 1, turn)).await;
         }
         Ok(())
     }
 
-    /// Fails a node after a third of the holds, and another after two thirds: while the lock is held, so that
-    /// its release is the first request that fails.
-    fn fail_nodes(&self) {
-        let [_, b, _, d, _] = &self.ours[..] else { return };
-        let begun = self.begun.fetch_add(1, Ordering::Relaxed) + 1;
-        if begun == HOLDS / 3 {
+    /// Pauses node b after a third of all acquisitions, and shuts down node d after two thirds. Workers call
+    /// this method while they hold the lock, so the first request to fail on the node is a release.
+    fn inject_faults(&self) {
+        let [_, b, _, d, _] = &self.memory_nodes[..] else { return };
+        let acquisitions = self.acquisitions.fetch_add(1, Ordering::Relaxed) + 1;
+        if acquisitions == TOTAL_HOLDS / 3 {
             b.stop();
-            self.timeline.say(
+            self.timeline.log(
                 self.timeline.now(),
                 b.name().unwrap_or_default(),
                 "is stopped, as by SIGSTOP",
                 &[],
             );
-        } else if begun == 2 * HOLDS / 3 {
+        } else if acquisitions == 2 * TOTAL_HOLDS / 3 {
             d.shut_down();
-            self.timeline.say(self.timeline.now(), d.name().unwrap_or_default(), "is shut down", &[]);
+            self.timeline.log(self.timeline.now(), d.name().unwrap_or_default(), "is shut down", &[]);
         }
     }
 }
 
+/// Creates an in-memory node with a simulated round-trip time of 2 ms.
 fn memory_node(letter: &str, runtime: &TokioRuntime) -> MemoryBackend {
     let node = MemoryBackend::new(runtime.clone()).with_name(format!("node {letter}"));
     node.delay_requests(Duration::from_millis(1));
@@ -206,26 +227,27 @@ fn memory_node(letter: &str, runtime: &TokioRuntime) -> MemoryBackend {
     node
 }
 
-/// A name that no other run uses at the same time.
-fn unique(name: &str) -> String {
+/// Appends the process ID and the current time to `name`, so that concurrent runs use different locks.
+fn unique_name(name: &str) -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     format!("{name}:{}-{}", process::id(), now.as_micros())
 }
 
-/// From 20 to 60 ms, another for each worker and turn.
-fn varied(worker: usize, turn: usize) -> Duration {
-    let spread = (worker * 13 + turn * 17) % 41;
-    Duration::from_millis(20 + spread as u64)
+/// Returns a delay between 20 and 60 ms that varies with the worker and the turn.
+fn varied_delay(worker: usize, turn: usize) -> Duration {
+    let extra_millis = (worker * 13 + turn * 17) % 41;
+    Duration::from_millis(20 + extra_millis as u64)
 }
 
 #[cfg(test)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_two_workers_hold_the_lock_while_two_nodes_fail() {
+async fn mutual_exclusion_holds_while_two_of_five_nodes_fail() {
     let run = Arc::new(Run::new(&[]).unwrap());
-    let (holds, failures) = run.clone().work().await;
+    let (holds, failures) = run.clone().run_workers().await;
     let spans: Vec<Span> = holds.iter().map(|hold| hold.span).collect();
-    let proof = Proof::new(&spans, run.account.load(Ordering::Acquire), HOLDS);
-    assert!(proof.holds_up() && failures.is_empty(), "{proof}, {failures:?}");
-    // On a busy machine, a node that works may be slow, too.
+    let proof = Proof::new(&spans, run.account.load(Ordering::Acquire), TOTAL_HOLDS);
+    assert!(proof.is_valid() && failures.is_empty(), "{proof}, {failures:?}");
+    // Nodes b and d must be reported as down. Other nodes may be reported too, because a healthy node can
+    // time out on a busy machine.
     assert!(run.health.down(run.timeline.now()).is_superset(&[1, 3].into()), "{:?}", run.health.changes());
 }

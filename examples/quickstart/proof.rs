@@ -1,8 +1,10 @@
-//! What is checked at the end, from what was recorded. No clock, no lock.
+//! Verifies mutual exclusion after the run, from the workers' records. A *hold* is one period in which a
+//! worker held the lock. The run is correct if no holds overlap, all planned holds took place, and each hold
+//! increased the shared counter by one.
 
 use std::{fmt, time::Duration};
 
-/// When a worker held the lock, counted from the start of the run.
+/// The period in which a worker held the lock. Both times are measured from the start of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) from: Duration,
@@ -19,19 +21,20 @@ impl Span {
     }
 }
 
-/// How many holds began while another was not over. They need to be in order of their start.
+/// Counts the holds that began before an earlier hold had ended. `holds` must be sorted by start time.
 fn overlaps(holds: &[Span]) -> usize {
     let mut end = Duration::ZERO;
     let mut overlaps = 0;
     for hold in holds {
         overlaps += usize::from(hold.from < end);
-        // Not the neighbour's end: a long hold may cover several that follow.
+        // Track the latest end of all holds so far, because one long hold can overlap several later holds.
         end = end.max(hold.to);
     }
     overlaps
 }
 
-/// The two checks: the recorded times, and the account that only the lock guards.
+/// The evidence that the lock worked. Overlapping holds would show in the recorded times, and a lost update
+/// would show in the counter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Proof {
     holds: usize,
@@ -41,21 +44,23 @@ pub(crate) struct Proof {
 }
 
 impl Proof {
-    /// `holds` in any order; `expected` is how many there should be.
+    /// Evaluates the recorded `holds`, which may be in any order. `counter` is the final value of the shared
+    /// counter, and `expected` is the number of holds that the workers should have completed.
     pub(crate) fn new(holds: &[Span], counter: usize, expected: usize) -> Self {
         let mut sorted = holds.to_vec();
         sorted.sort_by_key(|hold| hold.from);
         Self { holds: holds.len(), overlaps: overlaps(&sorted), counter, expected }
     }
 
-    pub(crate) fn holds_up(&self) -> bool {
+    /// Returns whether the run had no overlap, no lost update and no missing hold.
+    pub(crate) fn is_valid(&self) -> bool {
         self.overlaps == 0 && self.counter == self.holds && self.holds == self.expected
     }
 }
 
 impl fmt::Display for Proof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = if self.holds_up() { "" } else { "BROKEN: " };
+        let verdict = if self.is_valid() { "" } else { "BROKEN: " };
         let Self { holds, overlaps, counter, expected } = self;
         write!(f, "{verdict}{holds} holds, {overlaps} overlaps, counter {counter} of {expected}")
     }
@@ -70,28 +75,28 @@ mod tests {
     }
 
     #[test]
-    fn one_after_the_other_is_no_overlap_even_without_a_gap() {
+    fn back_to_back_holds_do_not_overlap() {
         assert_eq!(overlaps(&[]), 0);
         assert_eq!(overlaps(&spans([(0, 10), (10, 20), (25, 30)])), 0);
     }
 
     #[test]
-    fn a_long_hold_overlaps_with_all_that_begin_in_it_not_only_with_its_neighbour() {
+    fn long_hold_overlaps_every_hold_that_starts_during_it() {
         assert_eq!(overlaps(&spans([(0, 10), (9, 20), (20, 30)])), 1);
         assert_eq!(overlaps(&spans([(0, 100), (10, 20), (30, 40), (100, 110)])), 2);
     }
 
     #[test]
-    fn the_order_in_which_holds_were_recorded_does_not_matter() {
-        assert!(Proof::new(&spans([(25, 30), (0, 10), (10, 20)]), 3, 3).holds_up());
-        assert!(!Proof::new(&spans([(19, 30), (0, 10), (10, 20)]), 3, 3).holds_up());
+    fn proof_ignores_the_order_in_which_holds_were_recorded() {
+        assert!(Proof::new(&spans([(25, 30), (0, 10), (10, 20)]), 3, 3).is_valid());
+        assert!(!Proof::new(&spans([(19, 30), (0, 10), (10, 20)]), 3, 3).is_valid());
     }
 
     #[test]
-    fn a_lost_update_and_a_missing_hold_break_the_proof() {
+    fn proof_fails_on_a_lost_update_or_a_missing_hold() {
         let holds = spans([(0, 10), (10, 20)]);
-        assert!(!Proof::new(&holds, 1, 2).holds_up());
-        assert!(!Proof::new(&holds, 2, 3).holds_up());
-        assert!(Proof::new(&holds, 2, 2).holds_up());
+        assert!(!Proof::new(&holds, 1, 2).is_valid());
+        assert!(!Proof::new(&holds, 2, 3).is_valid());
+        assert!(Proof::new(&holds, 2, 2).is_valid());
     }
 }

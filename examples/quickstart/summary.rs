@@ -1,25 +1,26 @@
-//! The end of the run at a glance.
+//! Prints the summary at the end of the run. A chart shows when each worker held the lock and when nodes
+//! failed. A table then compares how long it took to acquire the lock, depending on which nodes were down.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use crate::{
     proof::Span,
     timeline::letter,
-    watch::{Change, Health},
+    watch::{Health, HealthChange},
 };
 
-/// One worker's hold of the lock.
+/// A record of one period in which a worker held the lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hold {
     pub(crate) worker: usize,
-    /// When the worker asked for it.
-    pub(crate) asked: Duration,
+    /// The time at which the worker started waiting for the lock.
+    pub(crate) requested_at: Duration,
     pub(crate) span: Span,
-    /// How long the winning round took.
-    pub(crate) round: Duration,
+    /// How long the successful attempt took, from sending its requests until a quorum had granted the lock.
+    pub(crate) round_time: Duration,
 }
 
-/// The chart, and how long things took with which nodes down. The holds are in order.
+/// The data for the chart and the timing table, which `Display` prints. `holds` must be sorted by start time.
 #[derive(Debug)]
 pub(crate) struct Summary<'a> {
     pub(crate) workers: &'a [&'a str],
@@ -30,17 +31,18 @@ pub(crate) struct Summary<'a> {
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.chart(f)?;
-        self.phases(f)
+        self.timing_table(f)
     }
 }
 
 impl Summary<'_> {
+    /// Writes a row for each worker that shows when it held the lock, and a row for the node failures.
     fn chart(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let end = self.holds.iter().map(|hold| hold.span.to).max().unwrap_or_default();
         writeln!(f, "Who held the lock, at {COLUMNS} instants from 0 to {} ms:", end.as_millis())?;
         for (worker, name) in self.workers.iter().enumerate() {
-            let own = self.holds.iter().filter(|hold| hold.worker == worker).map(|hold| hold.span);
-            writeln!(f, "{name:>6} {}", row(&own.collect::<Vec<_>>(), end))?;
+            let spans = self.holds.iter().filter(|hold| hold.worker == worker).map(|hold| hold.span);
+            writeln!(f, "{name:>6} {}", row(&spans.collect::<Vec<_>>(), end))?;
         }
         let changes = self.health.changes();
         if !changes.is_empty() {
@@ -50,10 +52,13 @@ impl Summary<'_> {
         writeln!(f)
     }
 
-    /// A node that fails must not slow down the rounds that are won. The time in which no worker holds the
-    /// lock may grow: after a split vote only the timeout of a silent node ends the round, and the next vote
-    /// may be split again.
-    fn phases(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    /// Writes the timing table, which has a row for each combination of nodes that were down.
+    ///
+    /// A failed node should not slow down successful attempts, because they wait only for a quorum. The lock
+    /// may stay unused for longer, though. After a split vote, an attempt has to wait until the unresponsive
+    /// node times out, and the next attempt may split the vote again.
+    fn timing_table(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Each entry has the nodes that were down, and the attempt times and idle times during that phase.
         let mut phases: Vec<(BTreeSet<usize>, Vec<Duration>, Vec<Duration>)> = Vec::new();
         for (position, hold) in self.holds.iter().enumerate() {
             let down = self.health.down(hold.span.from);
@@ -61,8 +66,8 @@ impl Summary<'_> {
                 phases.push((down, Vec::new(), Vec::new()));
                 phases.len() - 1
             });
-            phases[index].1.push(hold.round);
-            phases[index].2.push(free(self.holds, position));
+            phases[index].1.push(hold.round_time);
+            phases[index].2.push(idle_time(self.holds, position));
         }
         writeln!(f, "{:<20}{:>5}{:>26}{:>26}", "", "", "winning round, ms", "free but awaited, ms")?;
         writeln!(
@@ -70,11 +75,11 @@ impl Summary<'_> {
             "{:<20}{:>5}{:>16}{:>10}{:>16}{:>10}",
             "nodes down", "holds", "median", "max", "median", "max"
         )?;
-        for (down, rounds, gaps) in &phases {
+        for (down, rounds, idle_times) in &phases {
             let down: Vec<String> = down.iter().map(|node| letter(*node).into()).collect();
             let down = if down.is_empty() { "none".into() } else { down.join(", ") };
             write!(f, "{down:<20}{:>5}", rounds.len())?;
-            for times in [rounds, gaps] {
+            for times in [rounds, idle_times] {
                 write!(f, "{:>16}{:>10}", millis(median(times)), millis(longest(times)))?;
             }
             writeln!(f)?;
@@ -83,34 +88,38 @@ impl Summary<'_> {
     }
 }
 
-/// How long the lock was free before this hold while a worker waited for it.
-fn free(holds: &[Hold], position: usize) -> Duration {
+/// Returns how long the lock was free before `holds[position]` although a worker was waiting for it.
+fn idle_time(holds: &[Hold], position: usize) -> Duration {
     let released = position.checked_sub(1).map_or(Duration::ZERO, |before| holds[before].span.to);
-    let awaited = holds[position..].iter().map(|hold| hold.asked).min().unwrap_or_default();
-    holds[position].span.from.saturating_sub(released.max(awaited))
+    let first_request = holds[position..].iter().map(|hold| hold.requested_at).min().unwrap_or_default();
+    holds[position].span.from.saturating_sub(released.max(first_request))
 }
 
-/// The end of the last line: all winning rounds together.
-pub(crate) fn rounds(holds: &[Hold]) -> String {
-    let rounds: Vec<Duration> = holds.iter().map(|hold| hold.round).collect();
+/// Formats the maximum and median duration of all successful attempts, for the last line of the output.
+pub(crate) fn round_stats(holds: &[Hold]) -> String {
+    let rounds: Vec<Duration> = holds.iter().map(|hold| hold.round_time).collect();
     format!(", longest round {} ms, p50 {} ms", millis(longest(&rounds)), millis(median(&rounds)))
 }
 
-/// Each column is an instant, not a stretch of time: in one of those the lock could well have changed hands.
+/// Draws one worker's row of the chart, with `#` wherever the worker held the lock. Each column samples a
+/// single instant. If a column covered an interval, two consecutive holders could both appear in it and would
+/// seem to overlap.
 fn row(holds: &[Span], end: Duration) -> String {
     let held = |instant| holds.iter().any(|hold| hold.contains(instant));
     (0..COLUMNS).map(|column| if held(end * column / COLUMNS) { '#' } else { '.' }).collect()
 }
 
-fn changes_row(changes: &[Change], end: Duration) -> String {
+/// Draws the chart's row for the nodes. A lowercase letter marks a failure, and an uppercase letter marks a
+/// recovery.
+fn changes_row(changes: &[HealthChange], end: Duration) -> String {
     let mut row = vec![' '; COLUMNS as usize];
     for change in changes {
         let column = change.at.as_nanos() * u128::from(COLUMNS) / end.as_nanos().max(1);
-        // Changes at the same time are side by side.
+        // If another change already occupies this column, use the next free column.
         let free = (column as usize..row.len()).find(|column| row[*column] == ' ');
         if let Some(column) = free {
             let letter = letter(change.node);
-            row[column] = if change.works { letter.to_ascii_uppercase() } else { letter };
+            row[column] = if change.is_up { letter.to_ascii_uppercase() } else { letter };
         }
     }
     row.into_iter().collect()
@@ -119,7 +128,7 @@ fn changes_row(changes: &[Change], end: Duration) -> String {
 fn median(times: &[Duration]) -> Option<Duration> {
     let mut sorted = times.to_vec();
     sorted.sort();
-    // The upper one of two, so that no time looks better than it is.
+    // For an even count, take the larger of the two middle values, so that the result is not too optimistic.
     sorted.get(sorted.len() / 2).copied()
 }
 
@@ -131,6 +140,7 @@ fn millis(time: Option<Duration>) -> String {
     time.map_or("-".into(), |time| format!("{:.1}", time.as_secs_f64() * 1e3))
 }
 
+/// The width of the chart, in characters.
 const COLUMNS: u32 = 80;
 
 #[cfg(test)]
@@ -138,27 +148,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_lock_is_free_from_the_release_or_from_when_the_first_of_the_waiting_asked() {
+    fn idle_time_counts_only_while_a_worker_is_waiting() {
         let millis = Duration::from_millis;
-        let hold = |asked, from, to| Hold {
+        let hold = |requested_at, from, to| Hold {
             worker: 0,
-            asked: millis(asked),
+            requested_at: millis(requested_at),
             span: Span { from: millis(from), to: millis(to) },
-            round: Duration::ZERO,
+            round_time: Duration::ZERO,
         };
         let holds = [hold(2, 5, 20), hold(24, 25, 30), hold(22, 40, 50)];
-        assert_eq!([0, 1, 2].map(|position| free(&holds, position)), [millis(3), millis(3), millis(10)]);
+        assert_eq!([0, 1, 2].map(|position| idle_time(&holds, position)), [millis(3), millis(3), millis(10)]);
     }
 
     #[test]
-    fn a_row_shows_the_instants_in_a_hold() {
+    fn chart_row_marks_the_instants_when_the_lock_was_held() {
         let span = |from, to| Span { from: Duration::from_millis(from), to: Duration::from_millis(to) };
         let row = row(&[span(0, 20), span(700, 800)], Duration::from_millis(800));
         assert_eq!(row, format!("##{}##########", ".".repeat(68)));
     }
 
     #[test]
-    fn the_median_of_an_even_number_is_the_upper_one() {
+    fn median_of_an_even_count_is_the_upper_middle_value() {
         let times = [4, 1, 3, 2].map(Duration::from_millis);
         assert_eq!(median(&times), Some(Duration::from_millis(3)));
         assert_eq!(median(&[]), None);

@@ -1,10 +1,12 @@
-//! One line for each thing that happens, when it happens.
+//! Prints the events of the run as they happen, one line for each event. A line shows the elapsed time, the
+//! worker or node, and what happened. When a worker acquires the lock, the line also shows how each node
+//! voted.
 
 use std::time::{Duration, Instant};
 
 use redlock_redis_rs::{NodeOutcome, NodeReply};
 
-/// The clock of the run, and its printer.
+/// Measures the time since the start of the run, and prints the events.
 #[derive(Debug)]
 pub(crate) struct Timeline {
     start: Instant,
@@ -16,7 +18,7 @@ impl Timeline {
         Self { start: Instant::now(), nodes }
     }
 
-    /// How long the run has been going on.
+    /// Returns the time since the start of the run.
     pub(crate) fn now(&self) -> Duration {
         self.start.elapsed()
     }
@@ -25,6 +27,7 @@ impl Timeline {
         &self.nodes[position]
     }
 
+    /// Prints the list of nodes, the legend for the votes, and the column headings.
     pub(crate) fn begin(&self, workers: &[&str]) {
         println!("{} workers, one resource, {} nodes:", workers.len(), self.nodes.len());
         for (position, node) in self.nodes.iter().enumerate() {
@@ -32,14 +35,15 @@ impl Timeline {
         }
         println!("Their votes when a round was won: ● granted  ○ refused  ✕ failed  · not waited for\n");
         let letters: Vec<String> = (0..self.nodes.len()).map(|position| letter(position).into()).collect();
-        println!("{:>5}  {:<WHO$}  {:<WHAT$}  {}", "ms", "who", "what", letters.join(" "));
+        println!("{:>5}  {:<WHO_WIDTH$}  {:<WHAT_WIDTH$}  {}", "ms", "who", "what", letters.join(" "));
     }
 
-    /// The lines of two workers are in the order of their holds: one prints before it releases, the other
-    /// after it gets the lock.
-    pub(crate) fn say(&self, at: Duration, who: &str, what: &str, votes: &[NodeReply]) {
-        let votes: Vec<&str> = votes.iter().map(|vote| mark(&vote.outcome)).collect();
-        let line = format!("{:>5}  {who:<WHO$}  {what:<WHAT$}  {}", at.as_millis(), votes.join(" "));
+    /// Prints one event. Workers call this method after acquiring the lock and before releasing it, so their
+    /// lines appear in the order in which they held the lock.
+    pub(crate) fn log(&self, at: Duration, who: &str, what: &str, votes: &[NodeReply]) {
+        let votes: Vec<&str> = votes.iter().map(|vote| vote_symbol(&vote.outcome)).collect();
+        let line =
+            format!("{:>5}  {who:<WHO_WIDTH$}  {what:<WHAT_WIDTH$}  {}", at.as_millis(), votes.join(" "));
         println!("{}", line.trim_end());
     }
 
@@ -48,16 +52,17 @@ impl Timeline {
     }
 }
 
-const WHO: usize = 15;
-const WHAT: usize = 20;
+const WHO_WIDTH: usize = 15;
+const WHAT_WIDTH: usize = 20;
 
-/// A node's short name, where there is no room for the long one.
+/// Returns the one-letter name of the node at `position`, for columns that are too narrow for its full name.
 pub(crate) fn letter(position: usize) -> char {
     ('a'..='z').nth(position).unwrap_or('?')
 }
 
-fn mark(answer: &NodeOutcome) -> &'static str {
-    match answer {
+/// Returns the symbol for a node's vote.
+fn vote_symbol(outcome: &NodeOutcome) -> &'static str {
+    match outcome {
         NodeOutcome::Granted => "●",
         NodeOutcome::Refused => "○",
         NodeOutcome::Failed(_) | NodeOutcome::Late => "✕",
@@ -66,16 +71,16 @@ fn mark(answer: &NodeOutcome) -> &'static str {
     }
 }
 
-/// "1st", "2nd", ...
-pub(crate) fn nth(number: u32) -> String {
-    let ending = match (number % 10, number % 100) {
+/// Formats `number` as an English ordinal, such as "1st" or "2nd".
+pub(crate) fn ordinal(number: u32) -> String {
+    let suffix = match (number % 10, number % 100) {
         (_, 11..=13) => "th",
         (1, _) => "st",
         (2, _) => "nd",
         (3, _) => "rd",
         _ => "th",
     };
-    format!("{number}{ending}")
+    format!("{number}{suffix}")
 }
 
 #[cfg(test)]
@@ -83,8 +88,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn attempts_are_counted_as_people_do() {
-        let said: Vec<String> = [1, 2, 3, 4, 11, 12, 13, 21, 102, 111].map(nth).into();
-        assert_eq!(said, ["1st", "2nd", "3rd", "4th", "11th", "12th", "13th", "21st", "102nd", "111th"]);
+    fn ordinals_have_the_correct_english_suffix() {
+        let formatted: Vec<String> = [1, 2, 3, 4, 11, 12, 13, 21, 102, 111].map(ordinal).into();
+        assert_eq!(formatted, ["1st", "2nd", "3rd", "4th", "11th", "12th", "13th", "21st", "102nd", "111th"]);
     }
 }

@@ -1,6 +1,7 @@
-//! Which nodes work. A round that is won does not wait for the remaining nodes, so its votes do not
-//! distinguish a node that is down from one that was a little slower. Their requests go on in the background,
-//! and are watched here until they end.
+//! Tracks which nodes are up, for the demo's output. The votes on a lock cannot show this: an attempt
+//! succeeds as soon as a quorum grants it, so a node that is down looks the same as a node that is slightly
+//! slower. The remaining requests continue in the background, though. This module wraps each backend to
+//! record how every request ends.
 
 use std::{
     collections::BTreeSet,
@@ -16,19 +17,19 @@ use redlock_redis_rs::{
 
 use crate::timeline::Timeline;
 
-/// A node that works, or does not, from some time on.
+/// The failure or recovery of a node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Change {
+pub(crate) struct HealthChange {
     pub(crate) at: Duration,
     pub(crate) node: usize,
-    pub(crate) works: bool,
+    pub(crate) is_up: bool,
 }
 
-/// How the nodes have been doing.
+/// The history of all node failures and recoveries during the run.
 #[derive(Debug)]
 pub(crate) struct Health {
     timeline: Arc<Timeline>,
-    changes: Mutex<Vec<Change>>,
+    changes: Mutex<Vec<HealthChange>>,
 }
 
 impl Health {
@@ -36,15 +37,15 @@ impl Health {
         Self { timeline, changes: Mutex::default() }
     }
 
-    pub(crate) fn changes(&self) -> Vec<Change> {
-        self.changes_so_far().clone()
+    pub(crate) fn changes(&self) -> Vec<HealthChange> {
+        self.lock_changes().clone()
     }
 
-    /// The nodes that were down at an instant.
+    /// Returns the positions of the nodes that were down at the time `at`.
     pub(crate) fn down(&self, at: Duration) -> BTreeSet<usize> {
         let mut down = BTreeSet::new();
-        for change in self.changes_so_far().iter().filter(|change| change.at <= at) {
-            if change.works {
+        for change in self.lock_changes().iter().filter(|change| change.at <= at) {
+            if change.is_up {
                 down.remove(&change.node);
             } else {
                 down.insert(change.node);
@@ -53,65 +54,73 @@ impl Health {
         down
     }
 
-    /// A node is down from its first request that failed, and works again from its first answer.
-    fn record(&self, node: usize, asked: Duration, failure: Option<String>) {
+    /// Records the result of a request, and prints a line if the node's state has changed. A node counts as
+    /// down from the start of its first failed request until its next successful reply.
+    fn record(&self, node: usize, requested_at: Duration, failure: Option<String>) {
         let now = self.timeline.now();
-        let mut changes = self.changes_so_far();
+        let mut changes = self.lock_changes();
         let last = changes.iter().rev().find(|change| change.node == node);
-        let worked_before = last.is_none_or(|change| change.works);
-        let works = failure.is_none();
-        // A request from before the last change says nothing new.
-        if works == worked_before || last.is_some_and(|change| asked < change.at) {
+        let was_up = last.is_none_or(|change| change.is_up);
+        let is_up = failure.is_none();
+        // Ignore a result that confirms the known state. Also ignore a request that was sent before the last
+        // change, because its result is out of date.
+        if is_up == was_up || last.is_some_and(|change| requested_at < change.at) {
             return;
         }
-        changes.push(Change { at: if works { now } else { asked }, node, works });
+        changes.push(HealthChange { at: if is_up { now } else { requested_at }, node, is_up });
         let what = failure.map_or("works again".into(), |why| format!("fails: {why}"));
-        self.timeline.say(now, self.timeline.node(node), &what, &[]);
+        self.timeline.log(now, self.timeline.node(node), &what, &[]);
     }
 
-    fn changes_so_far(&self) -> MutexGuard<'_, Vec<Change>> {
+    fn lock_changes(&self) -> MutexGuard<'_, Vec<HealthChange>> {
         self.changes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A node whose answers are recorded. They stay as they are.
+/// A backend wrapper that reports the result of each request to `Health`, and returns that result unchanged.
+/// It forwards only the methods that this demo needs. See the `wrapper` example for a complete wrapper.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(crate) struct ObservedNode {
     node: Arc<dyn LockBackend>,
     position: usize,
     health: Arc<Health>,
 }
 
-impl Watched {
+impl ObservedNode {
     pub(crate) fn new(node: Arc<dyn LockBackend>, position: usize, health: Arc<Health>) -> Self {
         Self { node, position, health }
     }
 
-    async fn watch<T>(
+    /// Awaits `request`, and records whether it succeeded.
+    async fn observe<T>(
         &self,
         timeout: Duration,
         request: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, BackendError> {
-        let mut request_watch =
-            RequestWatch { watched: self, asked: self.health.timeline.now(), timeout, over: false };
-        let answer = request.await;
-        request_watch.end(answer.as_ref().err());
-        answer
+        let mut guard = RequestGuard {
+            observed: self,
+            requested_at: self.health.timeline.now(),
+            timeout,
+            finished: false,
+        };
+        let result = request.await;
+        guard.finish(result.as_ref().err());
+        result
     }
 }
 
 #[async_trait]
-impl LockBackend for Watched {
+impl LockBackend for ObservedNode {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.watch(request.timeout, self.node.acquire(request)).await
+        self.observe(request.timeout, self.node.acquire(request)).await
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.watch(request.timeout, self.node.extend(request)).await
+        self.observe(request.timeout, self.node.extend(request)).await
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        self.watch(request.timeout, self.node.release(request)).await
+        self.observe(request.timeout, self.node.release(request)).await
     }
 
     fn name(&self) -> Option<&str> {
@@ -127,28 +136,29 @@ impl LockBackend for Watched {
     }
 }
 
-/// One request that is watched.
-struct RequestWatch<'a> {
-    watched: &'a Watched,
-    asked: Duration,
+/// A guard for one in-flight request, which records a timeout even if the request's future is dropped.
+struct RequestGuard<'a> {
+    observed: &'a ObservedNode,
+    requested_at: Duration,
     timeout: Duration,
-    over: bool,
+    finished: bool,
 }
 
-impl RequestWatch<'_> {
-    fn end(&mut self, error: Option<&BackendError>) {
-        self.over = true;
+impl RequestGuard<'_> {
+    fn finish(&mut self, error: Option<&BackendError>) {
+        self.finished = true;
         let failure = error.map(|error| NodeOutcome::Failed(error.clone()).to_string());
-        self.watched.health.record(self.watched.position, self.asked, failure);
+        self.observed.health.record(self.observed.position, self.requested_at, failure);
     }
 }
 
-impl Drop for RequestWatch<'_> {
-    /// The lock manager has the same timeout as the backend, and may give the request up first.
+impl Drop for RequestGuard<'_> {
+    /// Records a timeout if the request was dropped after its timeout had passed. The lock manager enforces
+    /// the same timeout as the backend, so it may drop the request before the backend can return an error.
     fn drop(&mut self) {
-        let waited = self.watched.health.timeline.now().saturating_sub(self.asked);
-        if !self.over && waited >= self.timeout {
-            self.end(Some(&BackendError::timed_out(self.timeout)));
+        let waited = self.observed.health.timeline.now().saturating_sub(self.requested_at);
+        if !self.finished && waited >= self.timeout {
+            self.finish(Some(&BackendError::timed_out(self.timeout)));
         }
     }
 }

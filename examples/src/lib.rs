@@ -1,12 +1,14 @@
-//! What the small examples share.
+//! Setup code that the small examples share. Each of them calls `connect` with its command-line arguments, so
+//! that it can run either on real servers or without Redis.
 
 use redlock_redis_rs::{ConfigError, MemoryBackend, Redlock, TokioRuntime, open};
 
-/// A lock manager for the servers at these URLs, or for three nodes in memory when there are none.
+/// Creates a lock manager for the servers at `urls`, or for three in-memory servers if `urls` is empty.
 ///
 /// # Errors
 ///
-/// For a URL that is invalid. A server that is down is no error here.
+/// Returns an error if a URL is invalid. The lock manager connects only at its first request, so this
+/// function succeeds even if a server is down.
 pub fn connect(urls: impl IntoIterator<Item = String>) -> Result<Redlock, ConfigError> {
     let mut urls = urls.into_iter().peekable();
     if urls.peek().is_some() {

@@ -1,15 +1,16 @@
-//! A service with logs and metrics: by `tracing-subscriber`, and by a Prometheus exporter.
+//! A service that writes the library's logs with `tracing-subscriber` and exports its metrics for Prometheus.
 //!
 //! ```text
 //! cargo run --example telemetry
 //! RUST_LOG=redlock=debug cargo run --example telemetry -- redis://127.0.0.1:7001 ...
 //! ```
 //!
-//! Workers contend for one lock for three seconds. Without URLs the nodes live in the process, and one of
-//! them is down for the second of these seconds. At the end the example prints the metrics as Prometheus
-//! would read them.
+//! Four workers compete for one lock for three seconds. If you pass no URLs, the example uses three in-memory
+//! nodes, and shuts one of them down after a second and restarts it a second later. At the end, the example
+//! prints the metrics in the format that Prometheus scrapes.
 //!
-//! In your own service, depend on an adapter with `features = ["tracing", "metrics"]`.
+//! To get the same logs and metrics in your own service, depend on `redlock-redis-rs` or `redlock-fred` with
+//! `features = ["tracing", "metrics"]`.
 
 use std::{env, error::Error as StdError, io, time::Duration};
 
@@ -19,63 +20,71 @@ use tokio::{task::JoinSet, time::sleep};
 use tracing_subscriber::{filter::Targets, fmt, prelude::*};
 
 const TTL: Duration = Duration::from_secs(2);
-const RUN: Duration = Duration::from_secs(3);
+const RUN_TIME: Duration = Duration::from_secs(3);
 
-type Failed = Box<dyn StdError + Send + Sync>;
+type BoxError = Box<dyn StdError + Send + Sync>;
 
 #[tokio::main]
-async fn main() -> Result<(), Failed> {
-    println!("{}", watched(&env::args().skip(1).collect::<Vec<_>>()).await?);
+async fn main() -> Result<(), BoxError> {
+    println!("{}", run_workers(&env::args().skip(1).collect::<Vec<_>>()).await?);
     Ok(())
 }
 
-async fn watched(urls: &[String]) -> Result<String, Failed> {
-    let metrics = install()?;
-    // After the recorder, because a new manager describes and shows its metrics to it.
-    let (redlock, ours) = manager(urls)?;
+/// Runs the workers, and returns the resulting metrics in the Prometheus text format.
+async fn run_workers(urls: &[String]) -> Result<String, BoxError> {
+    let metrics = install_telemetry()?;
+    // Create the lock manager only after the metrics recorder is installed. A new manager registers its
+    // metrics and their descriptions with the recorder that exists at that time.
+    let (redlock, memory_nodes) = manager(urls)?;
     let mut workers = JoinSet::new();
     for _ in 0..4 {
         workers.spawn(work(redlock.clone()));
     }
-    sleep(RUN / 3).await;
-    ours.iter().take(1).for_each(MemoryBackend::shut_down);
-    sleep(RUN / 3).await;
-    ours.iter().take(1).for_each(MemoryBackend::start);
-    sleep(RUN / 3).await;
+    sleep(RUN_TIME / 3).await;
+    memory_nodes.iter().take(1).for_each(MemoryBackend::shut_down);
+    sleep(RUN_TIME / 3).await;
+    memory_nodes.iter().take(1).for_each(MemoryBackend::start);
+    sleep(RUN_TIME / 3).await;
     workers.shutdown().await;
-    // The workers that were aborted release their locks in the background.
+    // Give the aborted workers' locks time to be released in the background before reading the metrics.
     sleep(Duration::from_millis(200)).await;
     Ok(metrics.render())
 }
 
-/// Call this once in the process, before anything else.
-fn install() -> Result<PrometheusHandle, Failed> {
+/// Installs the global log subscriber and the global metrics recorder. Call this function once per process,
+/// before you create a lock manager.
+fn install_telemetry() -> Result<PrometheusHandle, BoxError> {
     let filter: Targets = env::var("RUST_LOG").as_deref().unwrap_or("info").parse()?;
     tracing_subscriber::registry().with(fmt::layer().with_writer(io::stderr)).with(filter).try_init()?;
-    // With buckets, histograms of several processes can be added up. A service would also open a port:
-    // `.with_http_listener(...)`, with the exporter's feature `http-listener`.
+    // Setting buckets exports durations as histograms, which Prometheus can aggregate across processes. A
+    // real service would also serve the metrics over HTTP: enable the exporter's `http-listener` feature and
+    // call `.with_http_listener(...)`.
     let buckets = [0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 30.0];
     Ok(PrometheusBuilder::new().set_buckets(&buckets)?.install_recorder()?)
 }
 
-fn manager(urls: &[String]) -> Result<(Redlock, Vec<MemoryBackend>), Failed> {
+/// Creates the lock manager, and returns it with its in-memory nodes. There are no in-memory nodes if `urls`
+/// lists real servers.
+fn manager(urls: &[String]) -> Result<(Redlock, Vec<MemoryBackend>), BoxError> {
     let runtime = TokioRuntime::current();
-    // A service with several kinds of work has a manager for each, and alerts that tell them apart.
+    // The label appears in the metrics as `manager="workers"`. If your service does several kinds of work,
+    // give each kind its own labeled manager, so that your alerts can tell them apart.
     let mut builder = Redlock::builder(runtime.clone()).label("workers");
     for url in urls {
         builder = builder.node(RedisBackend::open(url.as_str())?);
     }
-    let ours = match urls {
+    let memory_nodes = match urls {
         [] => ["a", "b", "c"].map(|name| MemoryBackend::new(runtime.clone()).with_name(name)).to_vec(),
         [..] => Vec::new(),
     };
-    for node in &ours {
+    for node in &memory_nodes {
         node.delay_replies(Duration::from_millis(1));
     }
-    Ok((builder.nodes(ours.clone()).build()?, ours))
+    Ok((builder.nodes(memory_nodes.clone()).build()?, memory_nodes))
 }
 
-/// Works until it is aborted. The library logs what it does, so this logs only the concerns of the service.
+/// Repeatedly does some work under the lock, until the task is aborted. The library already logs its lock
+/// operations, so this function logs only what the outcome means for the service.
 async fn work(redlock: Redlock) {
     loop {
         let request = redlock.lock("telemetry-example", TTL).retry_delay(Duration::from_millis(60));
@@ -92,8 +101,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_exporter_shows_locks_and_the_node_that_failed() {
-        let text = watched(&[]).await.unwrap();
+    async fn exported_metrics_show_locks_and_node_failures() {
+        let text = run_workers(&[]).await.unwrap();
         for line in [
             "# HELP redlock_locks_total ",
             "# TYPE redlock_lock_duration_seconds histogram",

@@ -1,17 +1,18 @@
-//! An HTTP service that books withdrawals, one at a time for each account, however many processes run it.
+//! An HTTP service that processes one withdrawal at a time for each account, even if several processes run
+//! the service. Each request locks its account, and changes the balance only while that lock is valid.
 //!
 //! ```text
-//! cargo run --example web                  # until Ctrl-C; nodes in memory
+//! cargo run --example web                  # uses in-memory servers, and runs until Ctrl-C
 //! cargo run --example web -- --seconds 10 redis://127.0.0.1:7001 ...
 //! curl -i -d 30 http://127.0.0.1:PORT/accounts/7/withdraw
 //! ```
 //!
-//! | what happened | status |
+//! | Outcome | Response |
 //! |---|---|
-//! | booked | 200 and the new balance |
-//! | another withdrawal of this account is under way | 423, with `Retry-After` |
-//! | no quorum of lock servers | 503, with `Retry-After` |
-//! | the lock was lost meanwhile; nothing was booked | 500 |
+//! | The withdrawal was booked. | 200, with the new balance |
+//! | Another withdrawal from this account is in progress. | 423, with `Retry-After` |
+//! | Too few lock servers replied to form a quorum. | 503, with `Retry-After` |
+//! | The lock was lost. The body says whether the withdrawal was booked. | 500 |
 
 use std::{
     collections::HashMap,
@@ -32,28 +33,33 @@ use axum::{
 use redlock_redis_rs::{Error, Lease, MemoryBackend, RedisBackend, Redlock, TokioRuntime, UnlockOutcome};
 use tokio::{net::TcpListener, time::sleep};
 
-/// One for the process: clones of `Redlock` share its connections.
+/// The state that all request handlers share. Create it once per process and clone it, because clones of a
+/// `Redlock` share the same connections.
 #[derive(Clone)]
 struct Bank {
     redlock: Redlock,
     ttl: Duration,
-    /// How long the fraud check takes.
-    check: Duration,
+    /// How long the simulated fraud check takes. The check is the slow work that runs under the lock.
+    fraud_check_time: Duration,
     balances: Arc<Mutex<HashMap<String, i64>>>,
 }
 
 impl Bank {
     fn new(redlock: Redlock) -> Self {
-        let (ttl, check) = (Duration::from_secs(5), Duration::from_millis(300));
-        Self { redlock, ttl, check, balances: Arc::default() }
+        let (ttl, fraud_check_time) = (Duration::from_secs(5), Duration::from_millis(300));
+        Self { redlock, ttl, fraud_check_time, balances: Arc::default() }
     }
 
-    /// Returns `None`, and books nothing, when the lease has ended. With a database, let the statement that
-    /// writes check more: the balance that was read, or a version of the row.
+    /// Withdraws `amount` and returns the new balance. Returns `None` without changing the balance if the
+    /// lock is no longer valid.
+    ///
+    /// If you keep the balances in a database, add a second safeguard: make the `UPDATE` conditional on the
+    /// balance or the row version that you read.
     async fn withdraw(&self, account: &str, amount: i64, lease: Lease) -> Option<i64> {
-        sleep(self.check).await;
-        // The check comes after the last await, right before the commit, which has no await: a client that
-        // hangs up drops the handler.
+        sleep(self.fraud_check_time).await;
+        // Check the lease after the last `await`, immediately before changing the balance. The change itself
+        // contains no `await`, so it cannot be cancelled halfway when a client disconnects and axum drops the
+        // handler.
         lease.is_valid().then(|| {
             let mut balances = self.balances.lock().unwrap_or_else(PoisonError::into_inner);
             let balance = balances.entry(account.to_owned()).or_insert(100);
@@ -63,6 +69,7 @@ impl Bank {
     }
 }
 
+/// Handles `POST /accounts/{account}/withdraw`. The request body is the amount.
 async fn withdraw(State(bank): State<Bank>, Path(account): Path<String>, body: String) -> Response {
     let Ok(amount) = body.trim().parse() else {
         return (StatusCode::BAD_REQUEST, "the body is the amount\n").into_response();
@@ -70,7 +77,8 @@ async fn withdraw(State(bank): State<Bank>, Path(account): Path<String>, body: S
     let booked = bank
         .redlock
         .lock(format!("bank:account:{account}"), bank.ttl)
-        // Clients wait instead of the service, so no queue of requests builds up here.
+        // Give up quickly and tell the client to retry, so that waiting requests do not pile up in the
+        // service.
         .acquire_timeout(Duration::from_millis(100))
         .using(|lease| bank.withdraw(&account, amount, lease))
         .with_outcome()
@@ -79,27 +87,29 @@ async fn withdraw(State(bank): State<Bank>, Path(account): Path<String>, body: S
         // The lease looked valid, but the servers had lost the lock, so another withdrawal may have run at
         // the same time.
         Ok((Some(_), Ok(UnlockOutcome::NotHeld))) => {
-            failed("booked, but the lock was lost: check the account\n")
+            internal_error("booked, but the lock was lost: check the account\n")
         }
-        // The withdrawal is booked even if the release failed. The library retries the release in the background.
+        // The withdrawal is booked even if the release failed. The library retries the release in the
+        // background.
         Ok((Some(balance), _)) => format!("{balance}\n").into_response(),
-        Err(Error::Contended(_)) => later(StatusCode::LOCKED, "a withdrawal is under way\n"),
-        Err(Error::NoQuorum(_)) => later(StatusCode::SERVICE_UNAVAILABLE, "cannot lock accounts now\n"),
-        Ok((None, _)) | Err(Error::Lost(_)) => failed("the lock was lost: nothing was booked\n"),
-        // The details are for the log, not for the client.
-        Err(_) => failed("cannot lock accounts\n"),
+        Err(Error::Contended(_)) => retry_later(StatusCode::LOCKED, "a withdrawal is under way\n"),
+        Err(Error::NoQuorum(_)) => retry_later(StatusCode::SERVICE_UNAVAILABLE, "cannot lock accounts now\n"),
+        Ok((None, _)) | Err(Error::Lost(_)) => internal_error("the lock was lost: nothing was booked\n"),
+        // A real service would log this error. Its details are internal, so do not send them to the client.
+        Err(_) => internal_error("cannot lock accounts\n"),
     }
 }
 
-fn later(status: StatusCode, why: &'static str) -> Response {
-    (status, [(RETRY_AFTER, "1")], why).into_response()
+fn retry_later(status: StatusCode, message: &'static str) -> Response {
+    (status, [(RETRY_AFTER, "1")], message).into_response()
 }
 
-fn failed(why: &'static str) -> Response {
-    (StatusCode::INTERNAL_SERVER_ERROR, why).into_response()
+fn internal_error(message: &'static str) -> Response {
+    (StatusCode::INTERNAL_SERVER_ERROR, message).into_response()
 }
 
-/// Serves until `stop`, and then until all requests under way have responses and their locks are released.
+/// Serves requests until `stop` completes. Before returning, waits until all in-flight requests have been
+/// answered and their locks have been released.
 async fn serve(
     bank: Bank,
     listener: TcpListener,
@@ -108,7 +118,8 @@ async fn serve(
     let redlock = bank.redlock.clone();
     let routes = Router::new().route("/accounts/{account}/withdraw", post(withdraw)).with_state(bank);
     axum::serve(listener, routes).with_graceful_shutdown(stop).await?;
-    // The lock of a handler whose client has gone is released in the background.
+    // When a client disconnects, its handler is dropped and the lock is released in the background. Wait for
+    // those releases, or the accounts could stay locked until the TTL expires.
     redlock.idle().await;
     Ok(())
 }
@@ -133,7 +144,7 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     let stop = async move {
         match seconds {
             Some(seconds) => sleep(Duration::from_secs(seconds)).await,
-            // An error means that this system has no such signal: then the service runs forever.
+            // `ctrl_c` fails if it cannot listen for the signal. In that case, the service runs forever.
             None if tokio::signal::ctrl_c().await.is_ok() => {}
             None => std::future::pending().await,
         }

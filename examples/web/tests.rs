@@ -1,4 +1,5 @@
-//! Real requests over loopback.
+//! Tests the web service with real HTTP requests over the loopback interface. Each test starts its own
+//! service on in-memory nodes, which the test can shut down or clear.
 
 use std::net::SocketAddr;
 
@@ -11,37 +12,40 @@ use tokio::{
 
 use super::*;
 
+/// A running instance of the service, with access to its nodes and balances.
 struct Service {
     nodes: Vec<MemoryBackend>,
     bank: Bank,
     address: SocketAddr,
     stop: oneshot::Sender<()>,
-    served: JoinHandle<std::io::Result<()>>,
+    server_task: JoinHandle<std::io::Result<()>>,
 }
 
 impl Service {
-    async fn start(change: impl FnOnce(&mut Bank)) -> Self {
+    /// Starts the service on a free port, after `configure` has adjusted its settings.
+    async fn start(configure: impl FnOnce(&mut Bank)) -> Self {
         let runtime = TokioRuntime::current();
         let nodes: Vec<_> = (0..3).map(|_| MemoryBackend::new(runtime.clone())).collect();
         let mut bank = Bank::new(Redlock::builder(runtime).nodes(nodes.clone()).build().unwrap());
-        change(&mut bank);
+        configure(&mut bank);
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel();
-        let served = tokio::spawn(serve(bank.clone(), listener, async { stopped.await.unwrap() }));
-        Self { nodes, bank, address, stop, served }
+        let server_task = tokio::spawn(serve(bank.clone(), listener, async { stopped.await.unwrap() }));
+        Self { nodes, bank, address, stop, server_task }
     }
 
+    /// Shuts the service down gracefully, and asserts that account 7 is not locked on any node.
     async fn stop(self) {
         self.stop.send(()).unwrap();
-        self.served.await.unwrap().unwrap();
+        self.server_task.await.unwrap().unwrap();
         for node in self.nodes {
             assert_eq!(node.get("bank:account:7"), None, "a lock was left behind");
         }
     }
 }
 
-/// The status and the whole response.
+/// Sends a withdrawal request, and returns the status code and the full text of the response.
 async fn withdraw(service: SocketAddr, account: u32, amount: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(service).await.unwrap();
     let request = format!(
@@ -55,9 +59,10 @@ async fn withdraw(service: SocketAddr, account: u32, amount: &str) -> (u16, Stri
     (status, response)
 }
 
+/// Also checks that a withdrawal from another account is not blocked.
 #[tokio::test]
-async fn of_several_withdrawals_at_once_one_is_booked_and_the_others_are_asked_to_come_back() {
-    let service = Service::start(|bank| bank.check = Duration::from_secs(1)).await;
+async fn concurrent_withdrawals_book_one_and_tell_the_rest_to_retry() {
+    let service = Service::start(|bank| bank.fraud_check_time = Duration::from_secs(1)).await;
     let address = service.address;
     let (a, b, c, other) = tokio::join!(
         withdraw(address, 7, "30"),
@@ -65,18 +70,21 @@ async fn of_several_withdrawals_at_once_one_is_booked_and_the_others_are_asked_t
         withdraw(address, 7, "30"),
         withdraw(address, 8, "50"),
     );
-    let mut answers = [a, b, c];
-    answers.sort_unstable();
-    assert_eq!(answers.iter().map(|(status, _)| *status).collect::<Vec<_>>(), [200, 423, 423]);
-    assert!(answers[0].1.ends_with("\r\n\r\n70\n"), "{}", answers[0].1);
-    assert!(answers[1..].iter().all(|(_, response)| response.contains("retry-after: 1\r\n")), "{answers:?}");
-    assert_eq!((other.0, other.1.ends_with("\r\n\r\n50\n")), (200, true), "another account does not wait");
-    assert!(withdraw(address, 7, "30").await.1.ends_with("\r\n\r\n40\n"), "it is free again");
+    let mut responses = [a, b, c];
+    responses.sort_unstable();
+    assert_eq!(responses.iter().map(|(status, _)| *status).collect::<Vec<_>>(), [200, 423, 423]);
+    assert!(responses[0].1.ends_with("\r\n\r\n70\n"), "{}", responses[0].1);
+    assert!(
+        responses[1..].iter().all(|(_, response)| response.contains("retry-after: 1\r\n")),
+        "{responses:?}"
+    );
+    assert_eq!((other.0, other.1.ends_with("\r\n\r\n50\n")), (200, true), "account 8 should not be blocked");
+    assert!(withdraw(address, 7, "30").await.1.ends_with("\r\n\r\n40\n"), "account 7 should be free again");
     service.stop().await;
 }
 
 #[tokio::test]
-async fn without_a_quorum_nothing_is_booked() {
+async fn withdrawal_without_a_quorum_returns_503_and_books_nothing() {
     let service = Service::start(|_| ()).await;
     service.nodes[1..].iter().for_each(MemoryBackend::shut_down);
     let (status, response) = withdraw(service.address, 7, "30").await;
@@ -86,50 +94,53 @@ async fn without_a_quorum_nothing_is_booked() {
 }
 
 #[tokio::test]
-async fn when_the_lock_is_lost_nothing_is_booked() {
-    let slow = |bank: &mut Bank| (bank.ttl, bank.check) = (Duration::from_secs(1), Duration::from_secs(30));
+async fn withdrawal_that_loses_its_lock_returns_500_and_books_nothing() {
+    let slow = |bank: &mut Bank| {
+        (bank.ttl, bank.fraud_check_time) = (Duration::from_secs(1), Duration::from_secs(30))
+    };
     let service = Service::start(slow).await;
-    let lose = async {
+    let delete_keys = async {
         while service.nodes.iter().any(|node| node.get("bank:account:7").is_none()) {
             sleep(Duration::from_millis(1)).await;
         }
         service.nodes.iter().for_each(MemoryBackend::clear);
     };
-    let ((status, response), ()) = tokio::join!(withdraw(service.address, 7, "30"), lose);
+    let ((status, response), ()) = tokio::join!(withdraw(service.address, 7, "30"), delete_keys);
     assert_eq!(status, 500, "{response}");
     assert!(service.bank.balances.lock().unwrap().is_empty());
     service.stop().await;
 }
 
 #[tokio::test]
-async fn loss_that_only_the_release_notices_is_reported() {
-    // No extension is due during the check, so the lease still looks valid when the withdrawal is booked.
+async fn lock_loss_detected_only_at_release_is_reported() {
+    // With such a long TTL, no extension runs during the fraud check and notices that the keys are gone. The
+    // lease therefore still looks valid when the withdrawal is booked.
     let service = Service::start(|bank| bank.ttl = Duration::from_secs(600)).await;
-    let lose = async {
+    let delete_keys = async {
         while service.nodes.iter().any(|node| node.get("bank:account:7").is_none()) {
             tokio::task::yield_now().await;
         }
         service.nodes.iter().for_each(MemoryBackend::clear);
     };
-    let ((status, response), ()) = tokio::join!(withdraw(service.address, 7, "30"), lose);
+    let ((status, response), ()) = tokio::join!(withdraw(service.address, 7, "30"), delete_keys);
     assert!(status == 500 && response.contains("booked, but the lock was lost"), "{response}");
     service.stop().await;
 }
 
 #[tokio::test]
-async fn a_shutdown_lets_the_booking_under_way_finish_and_leaves_no_lock() {
-    let service = Service::start(|bank| bank.check = Duration::from_secs(1)).await;
-    let under_way = tokio::spawn(withdraw(service.address, 7, "30"));
+async fn shutdown_finishes_in_flight_withdrawal_and_releases_its_lock() {
+    let service = Service::start(|bank| bank.fraud_check_time = Duration::from_secs(1)).await;
+    let in_flight = tokio::spawn(withdraw(service.address, 7, "30"));
     while service.nodes[0].get("bank:account:7").is_none() {
         sleep(Duration::from_millis(1)).await;
     }
     service.stop().await;
-    assert_eq!(under_way.await.unwrap().0, 200);
+    assert_eq!(in_flight.await.unwrap().0, 200);
 }
 
 #[tokio::test]
-async fn a_client_that_hangs_up_leaves_no_lock_and_no_booking() {
-    let service = Service::start(|bank| bank.check = Duration::from_secs(30)).await;
+async fn client_disconnect_cancels_the_withdrawal_and_releases_its_lock() {
+    let service = Service::start(|bank| bank.fraud_check_time = Duration::from_secs(30)).await;
     let client = tokio::spawn(withdraw(service.address, 7, "30"));
     while service.nodes[0].get("bank:account:7").is_none() {
         sleep(Duration::from_millis(1)).await;
@@ -141,7 +152,7 @@ async fn a_client_that_hangs_up_leaves_no_lock_and_no_booking() {
 }
 
 #[tokio::test]
-async fn a_body_that_is_no_amount_is_refused() {
+async fn non_numeric_amount_returns_400() {
     let service = Service::start(|_| ()).await;
     assert_eq!(withdraw(service.address, 7, "much").await.0, 400);
     service.stop().await;

@@ -1,5 +1,8 @@
-//! The `redlock` command without a server. As these tests are in this crate, `cargo test` also builds the
-//! command, which the tests on real servers run.
+//! Tests the parts of the `redlock` command that need no server: argument parsing, error messages, help,
+//! shell completions and manual pages. Each test runs the binary and checks its exit code and output.
+//!
+//! Because this crate has an integration test, `cargo test` also builds the binary. The tests with real
+//! servers, which are in the `tests` package, rely on that.
 
 use std::{
     ffi::OsStr,
@@ -10,7 +13,7 @@ use std::{
 };
 
 #[test]
-fn the_help_has_examples_and_every_exit_code() {
+fn help_lists_examples_and_every_exit_code() {
     let help = redlock(&["run", "--help"]);
     assert_eq!(help.status.code(), Some(0));
     let text = String::from_utf8_lossy(&help.stdout);
@@ -43,14 +46,14 @@ fn the_help_has_examples_and_every_exit_code() {
 }
 
 #[test]
-fn the_version_is_the_crates() {
+fn version_option_prints_the_crate_version() {
     let version = redlock(&["--version"]);
     assert_eq!(version.status.code(), Some(0));
     assert_eq!(version.stdout, format!("redlock {}\n", env!("CARGO_PKG_VERSION")).as_bytes());
 }
 
 #[test]
-fn invalid_arguments_have_an_exit_code_of_their_own() {
+fn invalid_arguments_exit_with_64() {
     for line in [
         &[][..],
         &["walk"],
@@ -73,13 +76,13 @@ fn invalid_arguments_have_an_exit_code_of_their_own() {
         let output = redlock(line);
         assert_eq!(output.status.code(), Some(64), "{line:?}");
         assert!(!output.stderr.is_empty(), "{line:?}");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.stdout.is_empty() && !said.contains("secret"), "{line:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.stdout.is_empty() && !stderr.contains("secret"), "{line:?}: {stderr}");
     }
 }
 
 #[test]
-fn a_list_of_nodes_that_is_not_utf_8_is_reported() {
+fn node_list_that_is_not_utf_8_is_an_error() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_redlock"));
     command.args(["status", "x"]).env("REDLOCK_NODES", OsStr::from_bytes(b"redis://\xff:1"));
     let output = command.output().expect("the command can be run");
@@ -87,17 +90,18 @@ fn a_list_of_nodes_that_is_not_utf_8_is_reported() {
     assert_eq!(String::from_utf8_lossy(&output.stderr), "redlock: REDLOCK_NODES is not valid UTF-8\n");
 }
 
-/// Any character in a password, and both ways to list the nodes.
+/// Puts each character that separates URLs or their parts into a password, and passes the URL both in
+/// `REDLOCK_NODES` and with `--node`.
 #[test]
 fn no_part_of_a_password_is_printed() {
-    let lists = [",", " ", "/", "?", "#", "@", ":", "%", "\t", "\n", "/?db=4&", ", ", "#,"];
-    for odd in lists {
+    let separators = [",", " ", "/", "?", "#", "@", ":", "%", "\t", "\n", "/?db=4&", ", ", "#,"];
+    for separator in separators {
         for list in [
-            format!("redis://app:12345{odd}hidden@127.0.0.1:1"),
-            format!("redis://app:1{odd}hidden@127.0.0.1:1,redis://a.example"),
-            format!("redis://hidden{odd}hidden@127.0.0.1:x"),
-            format!("redis://:1{odd}hidden{odd}hidden@127.0.0.1:1?db=4"),
-            format!("app:1{odd}hidden@127.0.0.1:1"),
+            format!("redis://app:12345{separator}hidden@127.0.0.1:1"),
+            format!("redis://app:1{separator}hidden@127.0.0.1:1,redis://a.example"),
+            format!("redis://hidden{separator}hidden@127.0.0.1:x"),
+            format!("redis://:1{separator}hidden{separator}hidden@127.0.0.1:1?db=4"),
+            format!("app:1{separator}hidden@127.0.0.1:1"),
         ] {
             let mut by_variable = Command::new(env!("CARGO_BIN_EXE_redlock"));
             by_variable.args(["status", "--timeout", "10ms", "x"]).env("REDLOCK_NODES", &list);
@@ -112,20 +116,23 @@ fn no_part_of_a_password_is_printed() {
 }
 
 #[test]
-fn the_error_for_a_separator_in_a_password_asks_for_encoding() {
-    for odd in [",", " ", "/", "?", "#"] {
-        let list = format!("redis://a.example,redis://app:12345{odd}hidden@b.example");
+fn separator_in_a_password_gets_a_hint_to_percent_encode_it() {
+    for separator in [",", " ", "/", "?", "#"] {
+        let list = format!("redis://a.example,redis://app:12345{separator}hidden@b.example");
         let mut command = Command::new(env!("CARGO_BIN_EXE_redlock"));
         command.args(["run", "--no-wait", "x", "--", "true"]).env("REDLOCK_NODES", &list);
         let output = command.output().expect("the command can be run");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(64), "{list}: {said}");
-        assert!(said.contains("REDLOCK_NODES: entry ") && said.contains("percent-encoded"), "{list}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(64), "{list}: {stderr}");
+        assert!(
+            stderr.contains("REDLOCK_NODES: entry ") && stderr.contains("percent-encoded"),
+            "{list}: {stderr}"
+        );
     }
 }
 
 #[test]
-fn a_node_with_characters_that_no_host_has_is_an_error_that_says_how_to_separate_nodes() {
+fn invalid_host_characters_get_a_hint_on_separating_nodes() {
     for list in [
         "a.example;b.example",
         "a.example:1;b.example:1",
@@ -139,16 +146,16 @@ fn a_node_with_characters_that_no_host_has_is_an_error_that_says_how_to_separate
         let output =
             command.args(["run", "-n", "--quiet", "x", "--", "true"]).env("REDLOCK_NODES", list).output();
         let output = output.expect("the command can be run");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(64), "{list}: {said}");
-        assert!(said.contains("or brackets; separate nodes with commas or spaces"), "{list}: {said}");
-        assert!(!said.contains("example") && !said.contains("hidden"), "{list}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(64), "{list}: {stderr}");
+        assert!(stderr.contains("or brackets; separate nodes with commas or spaces"), "{list}: {stderr}");
+        assert!(!stderr.contains("example") && !stderr.contains("hidden"), "{list}: {stderr}");
     }
     for node in ["a.example b.example", "a.example:1;b.example:1", "redis://a -a hidden"] {
-        let said = said(&["run", "-n", "--node", node, "x", "--", "true"]);
+        let stderr = usage_error(&["run", "-n", "--node", node, "x", "--", "true"]);
         assert!(
-            said.contains("with commas, or repeat --node for each") && !said.contains("hidden"),
-            "{node}: {said}"
+            stderr.contains("with commas, or repeat --node for each") && !stderr.contains("hidden"),
+            "{node}: {stderr}"
         );
     }
 }
@@ -166,8 +173,9 @@ fn node_option_takes_a_comma_separated_list() {
         let output = redlock(&["status", "--timeout", "10ms", "--node", value]);
         assert_eq!(count_nodes(&output), nodes, "{value}: {output:?}");
     }
-    // An unset shell variable must not shorten the list silently.
-    assert!(said(&["status", "--node", "127.0.0.1:1,,127.0.0.1:3"]).contains("entry 2: "));
+    // An empty entry is an error, because it may come from an unset shell variable. Skipping the entry would
+    // silently shorten the list of nodes.
+    assert!(usage_error(&["status", "--node", "127.0.0.1:1,,127.0.0.1:3"]).contains("entry 2: "));
 }
 
 #[test]
@@ -180,10 +188,10 @@ fn node_list_ignores_a_byte_order_mark() {
 fn node_list_in_quotes_is_refused_with_a_message_about_the_quotes() {
     for list in ["'127.0.0.1:1','127.0.0.1:2'", "\"redis://:hidden@127.0.0.1:1,redis://127.0.0.1:2\""] {
         let output = status_of_list(list);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(64), "{list}: {said}");
-        assert!(said.contains("remove the quotes") && !said.contains("commas"), "{list}: {said}");
-        assert!(!said.contains("hidden"), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(64), "{list}: {stderr}");
+        assert!(stderr.contains("remove the quotes") && !stderr.contains("commas"), "{list}: {stderr}");
+        assert!(!stderr.contains("hidden"), "{stderr}");
     }
 }
 
@@ -197,9 +205,9 @@ fn node_list_warns_only_if_a_comment_hides_a_later_node() {
         ("#b:6379,c:6379\n127.0.0.1:1, # first, for now", false),
     ] {
         let output = status_of_list(list);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!((count_nodes(&output), said.contains("comments out")), (1, warns), "{list}: {said}");
-        assert!(!said.contains("hidden"), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!((count_nodes(&output), stderr.contains("comments out")), (1, warns), "{list}: {stderr}");
+        assert!(!stderr.contains("hidden"), "{stderr}");
     }
 }
 
@@ -207,28 +215,31 @@ fn node_list_warns_only_if_a_comment_hides_a_later_node() {
 fn flock_timeout_option_gets_the_suggestion_to_use_wait() {
     for line in [&["run", "--timeout", "5", "job", "--", "true"][..], &["run", "--timeout=5", "job", "true"]]
     {
-        let said = said(line);
-        assert!(said.contains("'--wait'") && !said.contains("--at-most"), "{said}");
+        let stderr = usage_error(line);
+        assert!(stderr.contains("'--wait'") && !stderr.contains("--at-most"), "{stderr}");
     }
 }
 
 #[test]
-fn a_part_of_a_url_that_would_be_ignored_is_an_error_that_names_it() {
+fn unsupported_url_parts_are_named_in_an_error() {
     for (rest, part) in [
         ("?db=4", "the parameter `db`"),
         ("/?password=hidden", "the parameter `password`"),
         ("#x", "fragment"),
     ] {
         let output = redlock(&["run", "--no-wait", "--node", &format!("a.example{rest}"), "x", "--", "true"]);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(64), "{rest}: {said}");
-        assert!(said.starts_with("redlock: --node: entry 1: ") && said.contains(part), "{rest}: {said}");
-        assert!(!said.contains("hidden"), "{said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(64), "{rest}: {stderr}");
+        assert!(
+            stderr.starts_with("redlock: --node: entry 1: ") && stderr.contains(part),
+            "{rest}: {stderr}"
+        );
+        assert!(!stderr.contains("hidden"), "{stderr}");
     }
 }
 
 #[test]
-fn every_line_of_standard_error_names_the_program() {
+fn every_error_line_starts_with_the_program_name() {
     for line in [
         &[][..],
         &["rnu"],
@@ -242,28 +253,29 @@ fn every_line_of_standard_error_names_the_program() {
         &["completions", "cmd.exe"],
     ] {
         let output = redlock(line);
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert_eq!(output.status.code(), Some(64), "{line:?}: {said}");
-        let named = |line: &str| line.strip_prefix("redlock: ").is_some_and(|rest| !rest.trim().is_empty());
-        assert!(!said.is_empty() && said.lines().all(named), "{line:?}: {said}");
-        assert!(!said.contains("error: "), "redlock: error: says it twice: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(64), "{line:?}: {stderr}");
+        let has_prefix =
+            |line: &str| line.strip_prefix("redlock: ").is_some_and(|rest| !rest.trim().is_empty());
+        assert!(!stderr.is_empty() && stderr.lines().all(has_prefix), "{line:?}: {stderr}");
+        assert!(!stderr.contains("error: "), "the `error:` prefix is redundant: {stderr}");
     }
 }
 
 #[test]
-fn a_misspelled_word_gets_a_suggestion() {
+fn misspelled_subcommand_or_option_gets_a_suggestion() {
     for (line, suggestion) in [
         (&["rnu", "job", "--", "true"][..], "'run'"),
         (&["stauts", "job"], "'status'"),
         (&["run", "--tll", "5s", "job", "--", "true"], "'--ttl'"),
     ] {
-        let said = said(line);
-        assert!(said.contains("similar") && said.contains(suggestion), "{line:?}: {said}");
+        let stderr = usage_error(line);
+        assert!(stderr.contains("similar") && stderr.contains(suggestion), "{line:?}: {stderr}");
     }
 }
 
 #[test]
-fn a_command_without_dashes_is_an_error_that_shows_the_corrected_line() {
+fn missing_double_dash_error_shows_the_corrected_command_line() {
     for (line, corrected) in [
         (&["run", "job", "true"][..], "redlock run job -- true"),
         (&["run", "--ttl", "10s", "-nv", "job", "make", "-j4"], "redlock run --ttl 10s -nv job -- make ..."),
@@ -274,7 +286,8 @@ fn a_command_without_dashes_is_an_error_that_shows_the_corrected_line() {
         (&["run", "job", "mysql", "--password=hidden"], "redlock run job -- mysql ..."),
         (&["run", "--node", "a:1", "job", "true"], "redlock run --node a:1 job -- true"),
         (&["run", "job", "cd a && b"], "redlock run job -- sh -c 'cd a && b'"),
-        // Any word of such a line may be part of a password.
+        // If a URL contains a password, any later word may be part of that password. The message therefore
+        // shows the general syntax instead of repeating the words.
         (
             &["run", "--node", "redis://:1 hidden@a", "job", "true"],
             "redlock run [OPTIONS] RESOURCE... -- COMMAND",
@@ -284,21 +297,21 @@ fn a_command_without_dashes_is_an_error_that_shows_the_corrected_line() {
             "redlock run [OPTIONS] RESOURCE... -- COMMAND",
         ),
     ] {
-        let said = said(line);
-        let first = said.lines().next().unwrap_or_default();
+        let stderr = usage_error(line);
+        let first = stderr.lines().next().unwrap_or_default();
         assert_eq!(
             first,
             format!("redlock: the `--` before the command is missing; write: {corrected}"),
-            "{said}"
+            "{stderr}"
         );
-        assert!(!said.contains("hidden"), "{said}");
+        assert!(!stderr.contains("hidden"), "{stderr}");
     }
-    let said = said(&["run", "--ttl", "10s", "job"]);
+    let stderr = usage_error(&["run", "--ttl", "10s", "job"]);
     assert!(
-        said.starts_with(
+        stderr.starts_with(
             "redlock: no command was given; put it after `--`, as in: redlock run --ttl 10s job -- COMMAND\n"
         ),
-        "{said}"
+        "{stderr}"
     );
 }
 
@@ -311,13 +324,13 @@ fn other_errors_are_not_reported_as_missing_dashes() {
         (&["run", "job", "--", "--"], ""),
         (&["status", "--", "a", "--ttl"], ""),
     ] {
-        let said = said(line);
-        assert!(!said.contains("`--`") && said.contains(fault), "{line:?}: {said}");
+        let stderr = usage_error(line);
+        assert!(!stderr.contains("`--`") && stderr.contains(fault), "{line:?}: {stderr}");
     }
 }
 
 #[test]
-fn an_invalid_duration_is_explained_in_the_units_that_people_write() {
+fn invalid_duration_gets_a_readable_explanation() {
     for (option, words) in [
         ("--ttl=0", "the duration must be at least 3ms"),
         ("--ttl=2ms", "the duration must be at least 3ms"),
@@ -334,21 +347,21 @@ fn an_invalid_duration_is_explained_in_the_units_that_people_write() {
         ("--at-least=101y", "the duration must be at most 100 years"),
         ("--at-least=36499d", "needs a TTL of 100years"),
     ] {
-        let said = said(
+        let stderr = usage_error(
             &["run", "--node", "a:1", "--ttl=15s", option, "job", "--", "true"][..]
                 .iter()
                 .copied()
                 .filter(|word| !(option.starts_with("--ttl") && *word == "--ttl=15s"))
                 .collect::<Vec<_>>(),
         );
-        assert!(said.contains(words), "{option}: {said}");
+        assert!(stderr.contains(words), "{option}: {stderr}");
     }
-    let said = said(&["status", "--node", "a:1", "--timeout=0", "job"]);
-    assert!(said.contains("the timeout must be greater than zero"), "{said}");
+    let stderr = usage_error(&["status", "--node", "a:1", "--timeout=0", "job"]);
+    assert!(stderr.contains("the timeout must be greater than zero"), "{stderr}");
 }
 
 #[test]
-fn completions_are_made_for_each_shell() {
+fn completions_are_generated_for_each_shell() {
     for shell in ["bash", "elvish", "fish", "powershell", "zsh"] {
         let output = redlock(&["completions", shell]);
         let script = String::from_utf8_lossy(&output.stdout);
@@ -361,21 +374,22 @@ fn completions_are_made_for_each_shell() {
 }
 
 #[test]
-fn bash_completes_actions_and_options() {
+fn bash_completes_subcommands_and_options() {
     let script = String::from_utf8(redlock(&["completions", "bash"]).stdout).expect("UTF-8");
     for (words, expected) in
         [("redlock r", "run"), ("redlock run --kil", "--kill-after"), ("redlock co", "completions")]
     {
-        let ask = r#"eval "$1"; COMP_WORDS=($2); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
+        let complete = r#"eval "$1"; COMP_WORDS=($2); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
             _redlock redlock "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"; echo "${COMPREPLY[@]}""#;
-        let output = Command::new("bash").args(["-c", ask, "bash", &script, words]).output().expect("bash");
+        let output =
+            Command::new("bash").args(["-c", complete, "bash", &script, words]).output().expect("bash");
         assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), expected, "{words}: {output:?}");
     }
 }
 
 #[cfg(target_os = "linux")]
 #[test]
-fn an_answer_that_cannot_be_written_is_an_error_unless_its_reader_has_gone() {
+fn failed_write_to_stdout_is_an_error_except_for_a_broken_pipe() {
     for line in [
         &["status", "--node", "127.0.0.1:1"][..],
         &["status", "--json", "--node", "127.0.0.1:1"],
@@ -390,18 +404,18 @@ fn an_answer_that_cannot_be_written_is_an_error_unless_its_reader_has_gone() {
             (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
         };
         let full = File::options().write(true).open("/dev/full").expect("a full device");
-        let (code, said) = run(full.into());
-        assert_eq!(code, Some(74), "{line:?}: {said}");
-        assert!(said.starts_with("redlock: cannot write to standard output: No space left"), "{said}");
+        let (code, stderr) = run(full.into());
+        assert_eq!(code, Some(74), "{line:?}: {stderr}");
+        assert!(stderr.starts_with("redlock: cannot write to standard output: No space left"), "{stderr}");
         let (reader, writer) = io::pipe().expect("a pipe");
         drop(reader);
-        let (code, said) = run(writer.into());
-        assert_eq!((code, said.as_str()), (Some(if line[0] == "status" { 69 } else { 0 }), ""), "{line:?}");
+        let (code, stderr) = run(writer.into());
+        assert_eq!((code, stderr.as_str()), (Some(if line[0] == "status" { 69 } else { 0 }), ""), "{line:?}");
     }
 }
 
 #[test]
-fn the_manual_has_a_page_for_each_action() {
+fn manual_has_a_page_for_each_subcommand() {
     for (line, words) in [
         (&["man"][..], &[".TH redlock 1", "redlock\\-run(1)", "redlock\\-status(1)"][..]),
         (
@@ -432,12 +446,15 @@ fn status_of_list(list: &str) -> Output {
     command.output().expect("the command can be run")
 }
 
-/// Returns how many nodes `redlock status` has reported, all of which are unreachable.
+/// Returns the number of nodes in the output of `redlock status`. The function counts the "no vote" lines,
+/// because no node is reachable in these tests.
 fn count_nodes(status: &Output) -> usize {
     String::from_utf8_lossy(&status.stdout).matches(": no vote: ").count()
 }
 
-fn said(line: &[&str]) -> String {
+/// Runs `redlock` with the arguments in `line`, asserts that it exits with 64 (usage error), and returns its
+/// standard error.
+fn usage_error(line: &[&str]) -> String {
     let output = redlock(line);
     assert_eq!(output.status.code(), Some(64), "{line:?}: {output:?}");
     String::from_utf8(output.stderr).expect("UTF-8")

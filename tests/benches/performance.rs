@@ -1,8 +1,9 @@
-//! The rows of [`redlock_tests::bench`], but for that of the bench `allocations`:
+//! Runs every row of [`redlock_tests::bench`] except `allocations`, which has its own binary. The
+//! following commands run both binaries:
 //!
 //! ```text
-//! cargo bench -p redlock-tests                          # all of both, and writes docs/performance.md
-//! cargo bench -p redlock-tests -- one-task --rounds 3   # one row, fewer rounds
+//! cargo bench -p redlock-tests                          # runs all rows, and updates docs/performance.md
+//! cargo bench -p redlock-tests -- one-task --rounds 3   # runs one row, with fewer rounds
 //! ```
 
 fn main() {

@@ -1,10 +1,16 @@
-// Locks with node-redlock for the tests: node driver.cjs VERSION PORT... reads requests from standard input, one JSON
-// object a line, answers each in a line, and ends with its input.
+// Lets the Rust interoperability tests acquire locks with node-redlock.
+//
+// Usage: node driver.cjs VERSION PORT...
+//
+// VERSION is the major version of node-redlock (4 or 5), and each PORT is a Redis server on 127.0.0.1. The
+// driver prints {ready: true} once it has connected. It then reads one JSON request per line from standard
+// input, prints one JSON reply per request, and exits when its input is closed.
 //
 //   {id, do: "lock", resources, ttl, retries}  ->  {id, lock, value}
 //   {id, do: "extend" | "unlock", lock, ttl}   ->  {id}
 //
-// What fails is answered as {id, error, message}. The first line of all is {ready: true}.
+// `lock` identifies the lock in later requests, and `value` is its lock token. The reply to a failed request
+// is {id, error, message}. Requests run concurrently, so replies can arrive in any order.
 "use strict";
 
 const readline = require("readline");

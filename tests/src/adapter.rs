@@ -1,9 +1,12 @@
-//! The adapters, so that one test runs with each of them. What the core does for both, such as voting, is
-//! tested with one.
+//! Lets the same test run with both Redis client libraries, redis-rs and fred.
+//!
+//! A test takes an `Adapter` as a parameter and uses it to open nodes or to build a lock manager. Logic that
+//! lives in `redlock-core`, such as counting votes, does not depend on the client library, so it is tested
+//! with only one adapter.
 #![allow(
     clippy::missing_panics_doc,
     clippy::must_use_candidate,
-    reason = "a failed test panics with its reason"
+    reason = "test helpers report failures by panicking"
 )]
 
 use std::sync::Arc;
@@ -14,30 +17,30 @@ use redlock_redis_rs::RedisBackend;
 
 use crate::server::Server;
 
-/// A client library.
+/// The Redis client library that a test connects with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Adapter {
-    /// redis-rs.
+    /// The `redis` crate, through `redlock-redis-rs`.
     RedisRs,
-    /// fred.
+    /// The `fred` crate, through `redlock-fred`.
     Fred,
 }
 
 impl Adapter {
-    /// Opens a node by its URL, as most users do.
+    /// Creates a backend for the server at `url` with the adapter's `open`, which is what most users call.
     pub fn open(self, url: &str) -> Arc<dyn LockBackend> {
         match self {
-            Self::RedisRs => Arc::new(RedisBackend::open(url).expect("the test's own URL")),
-            Self::Fred => Arc::new(FredBackend::open(url).expect("the test's own URL")),
+            Self::RedisRs => Arc::new(RedisBackend::open(url).expect("the test's URL should be valid")),
+            Self::Fred => Arc::new(FredBackend::open(url).expect("the test's URL should be valid")),
         }
     }
 
-    /// A builder for a lock manager on these servers, with the defaults.
+    /// Returns a builder for a lock manager that has one node per server and the default options.
     pub fn manager<'a>(self, servers: impl IntoIterator<Item = &'a Server>) -> RedlockBuilder {
         self.manager_of(servers.into_iter().map(Server::url))
     }
 
-    /// A builder for a lock manager on the servers at these URLs.
+    /// Returns a builder for a lock manager that has one node per URL and the default options.
     pub fn manager_of(self, urls: impl IntoIterator<Item = String>) -> RedlockBuilder {
         let nodes = urls.into_iter().map(|url| self.open(&url));
         Redlock::builder(TokioRuntime::current()).nodes(nodes)

@@ -1,13 +1,19 @@
-//! What `cargo bench -p redlock-tests` measures. In most rows the library and the same requests written by
-//! hand compete in turn, so that what slows the machine down slows both; a figure is a ratio of one round.
-#![allow(clippy::print_stdout, reason = "printing is what a benchmark is for")]
+//! The benchmarks that `cargo bench -p redlock-tests` runs.
+//!
+//! The benchmarks are grouped into named *rows*, and each row produces one or more lines of the table in
+//! `docs/performance.md`. A row repeats its measurements several times, and each repetition is called a
+//! *round*. Most rows compare the library with the *floor*, a baseline that sends the same requests with
+//! hand-written code. The two take turns within each round and are reported as a ratio, so that other load on
+//! the machine affects both alike.
+
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::{fs, path::PathBuf, time::Duration};
 
 use clap::{Parser, builder::PossibleValuesParser};
 use tokio::runtime::Builder;
 
-use self::table::{Line, Results, json, on_page, table};
+use self::table::{Line, Results, json, replace_table, table};
 use crate::server::Server;
 
 mod allocations;
@@ -24,38 +30,39 @@ mod table;
 mod waiting;
 mod worker;
 
-/// Measures the library against the same requests written by hand.
+/// Compares the library with a baseline of hand-written requests.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// The rows to run: all, if none is named
+    /// The rows to run (all of them by default)
     #[arg(value_name = "ROW", value_parser = PossibleValuesParser::new(ROWS.iter().map(|row| row.0)))]
     rows: Vec<String>,
-    /// How often each is measured
+    /// How many times to repeat each measurement
     #[arg(long, default_value_t = ROUNDS)]
     rounds: usize,
-    /// Writes the results to docs/performance, as a whole run does
+    /// Writes the results to docs/performance, which a full run does by default
     #[arg(long)]
     write: bool,
-    /// Only writes the page anew, from the results that are there
+    /// Regenerates docs/performance.md from the stored results, without measuring
     #[arg(long, conflicts_with_all = ["rows", "write"])]
     render: bool,
-    /// What cargo adds
+    /// Ignored, but accepted because `cargo bench` always passes it
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// Counts the allocations of this thread while the function runs.
-pub type Count = fn(&mut dyn FnMut()) -> u64;
+/// A function that runs the given closure and returns how many allocations it made on this thread.
+pub type CountAllocations = fn(&mut dyn FnMut()) -> u64;
 
-/// How much is measured.
+/// The settings that every row receives.
 #[derive(Clone, Copy, Debug)]
 struct Plan {
     rounds: usize,
-    count: Option<Count>,
+    count: Option<CountAllocations>,
 }
 
 impl Plan {
-    /// Runs it on a runtime of its own, with as many threads as users have by default.
+    /// Runs `work` on a new multi-threaded runtime with tokio's default number of threads, like a typical
+    /// application.
     fn block_on<F: Future>(self, work: F) -> F::Output {
         let runtime = Builder::new_multi_thread().enable_all().build().expect("a runtime");
         let output = runtime.block_on(work);
@@ -64,9 +71,12 @@ impl Plan {
     }
 }
 
-/// Runs the row `allocations` with a way to count them, which slows the others down, and all others without.
-pub fn run(count: Option<Count>) {
-    worker::work_if_told();
+/// Runs the rows selected on the command line and prints their results.
+///
+/// Counting allocations would slow down the other rows, so the `allocations` row has its own binary. That
+/// binary passes `count` and runs no other row. If `count` is `None`, the `allocations` row is skipped.
+pub fn run(count: Option<CountAllocations>) {
+    worker::run_if_worker();
     let arguments = Arguments::parse();
     if arguments.render {
         return write(Results::new());
@@ -86,16 +96,16 @@ pub fn run(count: Option<Count>) {
     }
 }
 
-/// Replaces the lines of these rows among the results, and the page's table by that of the results.
+/// Merges the `measured` rows into `results.json`, and regenerates the table in `docs/performance.md`.
 fn write(measured: Results) {
     let docs = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../docs");
     let (file, page) = (docs.join("performance/results.json"), docs.join("performance.md"));
-    let read = |path| fs::read_to_string(path).expect("a file of our own");
-    let mut results: Results = serde_json::from_str(&read(&file)).expect("results of an earlier run");
+    let read = |path| fs::read_to_string(path).expect("the file is readable");
+    let mut results: Results = serde_json::from_str(&read(&file)).expect("results.json is valid");
     results.extend(measured);
-    let text = on_page(&read(&page), &table(&results, ROWS.iter().map(|row| row.0)));
-    fs::write(&file, json(&results)).expect("a file of our own");
-    fs::write(&page, text.expect("the page's markers")).expect("a file of our own");
+    let text = replace_table(&read(&page), &table(&results, ROWS.iter().map(|row| row.0)));
+    fs::write(&file, json(&results)).expect("the file is writable");
+    fs::write(&page, text.expect("the page contains both table markers")).expect("the file is writable");
     println!("written to docs/performance.md and docs/performance");
 }
 
@@ -103,10 +113,10 @@ fn urls(servers: &[Server]) -> Vec<String> {
     servers.iter().map(Server::url).collect()
 }
 
-/// A row: its name, and how it is measured.
+/// The name of a row, and the function that measures it.
 type Row = (&'static str, fn(&Plan) -> Vec<Line>);
 
-/// In the order of the page.
+/// All rows, in the order in which they appear in the table.
 const ROWS: &[Row] = &[
     ("one-task", cycles::one_task),
     ("many-tasks", cycles::many_tasks),
@@ -122,7 +132,9 @@ const ROWS: &[Row] = &[
     ("sharing", sharing::sharing),
     ("overload", overload::overload),
 ];
+/// The default number of rounds. A run with fewer rounds updates the docs only if `--write` is given.
 const ROUNDS: usize = 7;
-/// Of the locks that are only locked and unlocked.
+/// The TTL of locks that a benchmark acquires and releases without extending them.
 const TTL: Duration = Duration::from_secs(10);
-const MANY: usize = 64;
+/// The number of concurrent tasks in throughput measurements.
+const MANY_TASKS: usize = 64;

@@ -1,8 +1,11 @@
-//! A server with scripted replies, for those that no real one sends, or not when a test needs them.
+//! A fake Redis server whose replies are scripted by the test.
+//!
+//! Tests use it for replies that a real server never sends, or cannot be made to send at the right moment.
+//! The server parses each command and passes it to the test's closure, which returns the `Reply` to act on.
 #![allow(
     clippy::missing_panics_doc,
     clippy::must_use_candidate,
-    reason = "a failed test panics with its reason"
+    reason = "test helpers report failures by panicking"
 )]
 
 use std::{
@@ -21,84 +24,87 @@ use redlock_core::redis::{Argument, Command as Request};
 
 use crate::server::ReservedPort;
 
-/// A listener on loopback, with a thread for each connection.
+/// A fake server that listens on a loopback port and serves each connection on a separate thread.
 pub struct Fake {
     port: u16,
     shared: Arc<Shared>,
-    accepting: Option<JoinHandle<()>>,
+    accept_thread: Option<JoinHandle<()>>,
 }
 
 struct Shared {
     connections: AtomicUsize,
-    over: AtomicBool,
+    stopped: AtomicBool,
     greet: Box<dyn Fn() -> Reply + Send + Sync>,
     answer: Box<dyn Fn(&Command) -> Reply + Send + Sync>,
 }
 
-/// A command of a client.
+/// A command that the fake server received from a client.
 #[derive(Debug)]
 pub struct Command {
-    /// Its words, the first in capitals.
+    /// The command's name in upper case, followed by its arguments.
     pub words: Vec<String>,
-    /// How many commands the connection received before.
+    /// The number of commands that were received earlier on the same connection.
     pub number: usize,
 }
 
 impl Command {
-    /// Whether it is a request of a lock: not a part of a handshake, and not the question about the
-    /// server.
-    pub fn is_request(&self) -> bool {
+    /// Returns whether this command operates on a lock. Returns `false` for connection handshake commands,
+    /// and for the probe script that the library sends to learn about the server.
+    pub fn is_lock_request(&self) -> bool {
         let any = "any".into();
-        let is_script = |argument| matches!(argument, Argument::Text(script) if script == self.words[1]);
+        let is_probe_script =
+            |argument| matches!(argument, Argument::Text(script) if script == self.words[1]);
         match &*self.words[0] {
-            "EVAL" => !Request::server_info(&any).arguments().next().is_some_and(is_script),
-            name => NATIVE.contains(&name),
+            "EVAL" => !Request::server_info(&any).arguments().next().is_some_and(is_probe_script),
+            name => NATIVE_LOCK_COMMANDS.contains(&name),
         }
     }
 }
 
-/// What the server does with a connection.
+/// The fake server's response to a command or to a new connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Sends a reply: the protocol's bytes, without the last line break.
+    /// Sends this RESP-encoded reply. The server appends the final `\r\n`.
     Say(String),
-    /// Sends a reply, and closes the connection.
+    /// Sends this RESP-encoded reply with a final `\r\n`, and then closes the connection.
     SayAndClose(String),
-    /// Sends bytes as they are, and closes the connection.
-    BreakOff(String),
-    /// Closes the connection.
+    /// Sends exactly these bytes, and then closes the connection. This can simulate a truncated reply.
+    SendRawAndClose(String),
+    /// Closes the connection without replying.
     Close,
-    /// Sends nothing.
+    /// Sends nothing, and waits for the next command.
     Nothing,
 }
 
 impl Reply {
-    /// A reply: the protocol's bytes, without the last line break.
+    /// Creates a `Reply::Say` from RESP-encoded `text` without its final `\r\n`.
     pub fn say(text: impl Into<String>) -> Self {
         Self::Say(text.into())
     }
 
-    /// A healthy server's reply to a command of a handshake, and `:1` to every other command.
+    /// Returns a default reply: what a healthy server would send for a handshake command, nil for the server
+    /// probe, and `:1` for any other command.
     pub fn usual(command: &Command) -> Self {
         Self::say(match &*command.words[0] {
             "PING" => "+PONG",
             "INFO" => "$19\r\nredis_version:7.0.0",
             "CLIENT" if command.words[1].eq_ignore_ascii_case("ID") => ":1",
             "CLIENT" | "AUTH" | "SELECT" => "+OK",
-            // The question about the server has no answer.
-            "EVAL" if !command.is_request() => "$-1",
+            // Reply to the server probe with nil, so that the library learns nothing about this server.
+            "EVAL" if !command.is_lock_request() => "$-1",
             _ => ":1",
         })
     }
 }
 
 impl Fake {
-    /// Starts a server with a reply to each command.
+    /// Starts a server that calls `answer` to decide how to reply to each command.
     pub fn start(answer: impl Fn(&Command) -> Reply + Send + Sync + 'static) -> Self {
         Self::start_with_greeting(|| Reply::Nothing, answer)
     }
 
-    /// Starts a server that sends a greeting on each new connection.
+    /// Starts a server that calls `greet` on each new connection, so that it can send data or disconnect
+    /// before reading any command. After that, `answer` decides how to reply to each command.
     pub fn start_with_greeting(
         greet: impl Fn() -> Reply + Send + Sync + 'static,
         answer: impl Fn(&Command) -> Reply + Send + Sync + 'static,
@@ -107,36 +113,37 @@ impl Fake {
         let port = listener.local_addr().expect("a bound address").port();
         let shared = Arc::new(Shared {
             connections: AtomicUsize::new(0),
-            over: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
             greet: Box::new(greet),
             answer: Box::new(answer),
         });
-        let there = shared.clone();
-        let accepting = thread::spawn(move || {
+        let accept_state = shared.clone();
+        let accept_thread = thread::spawn(move || {
             for stream in listener.incoming() {
-                if there.over.load(Ordering::SeqCst) {
+                if accept_state.stopped.load(Ordering::SeqCst) {
                     return;
                 }
-                there.connections.fetch_add(1, Ordering::SeqCst);
-                let shared = there.clone();
-                // It ends when the client closes the connection, or is silent for too long.
+                accept_state.connections.fetch_add(1, Ordering::SeqCst);
+                let shared = accept_state.clone();
+                // The thread need not be joined. It exits when the connection is closed, or when the client
+                // has sent nothing for `IDLE_TIMEOUT`.
                 thread::spawn(move || stream.and_then(|stream| serve(&stream, &shared)));
             }
         });
-        Self { port, shared, accepting: Some(accepting) }
+        Self { port, shared, accept_thread: Some(accept_thread) }
     }
 
-    /// The URL, without a password.
+    /// Returns the server's URL, without credentials.
     pub fn url(&self) -> String {
         format!("redis://{}", self.address())
     }
 
-    /// Host and port.
+    /// Returns the server's address as `host:port`.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
 
-    /// How many connections have been made.
+    /// Returns the number of connections that the server has accepted.
     pub fn connections(&self) -> usize {
         self.shared.connections.load(Ordering::SeqCst)
     }
@@ -150,23 +157,23 @@ impl fmt::Debug for Fake {
 
 impl Drop for Fake {
     fn drop(&mut self) {
-        self.shared.over.store(true, Ordering::SeqCst);
-        // Wakes the thread.
+        self.shared.stopped.store(true, Ordering::SeqCst);
+        // The accept thread is blocked waiting for a connection. Connect once so that it sees `stopped`.
         drop(TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)));
-        drop(self.accepting.take().map(JoinHandle::join));
+        drop(self.accept_thread.take().map(JoinHandle::join));
     }
 }
 
 fn serve(mut stream: &TcpStream, shared: &Shared) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(SILENCE))?;
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
     let mut commands = BufReader::new(stream.try_clone()?);
     let mut reply = (shared.greet)();
     for number in 0.. {
         match reply {
             Reply::Say(text) => stream.write_all(format!("{text}\r\n").as_bytes())?,
             Reply::SayAndClose(text) => return stream.write_all(format!("{text}\r\n").as_bytes()),
-            Reply::BreakOff(bytes) => return stream.write_all(bytes.as_bytes()),
+            Reply::SendRawAndClose(bytes) => return stream.write_all(bytes.as_bytes()),
             Reply::Close => return Ok(()),
             Reply::Nothing => {}
         }
@@ -178,7 +185,7 @@ fn serve(mut stream: &TcpStream, shared: &Shared) -> io::Result<()> {
 
 fn read_command(from: &mut impl BufRead) -> io::Result<Vec<String>> {
     let words = read_number(from)?;
-    let mut words: Vec<String> = (0..words.min(WORDS))
+    let mut words: Vec<String> = (0..words.min(MAX_WORDS))
         .map(|_| {
             let mut word = vec![0; read_number(from)? + "\r\n".len()];
             from.read_exact(&mut word)?;
@@ -189,7 +196,7 @@ fn read_command(from: &mut impl BufRead) -> io::Result<Vec<String>> {
     Ok(words)
 }
 
-/// Reads the number of a line such as `*3` or `$12`.
+/// Reads a RESP header line such as `*3` or `$12`, and returns the length in it.
 fn read_number(from: &mut impl BufRead) -> io::Result<usize> {
     let mut line = String::new();
     from.take(32).read_line(&mut line)?;
@@ -197,8 +204,8 @@ fn read_number(from: &mut impl BufRead) -> io::Result<usize> {
     number.ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// The requests that are no scripts.
-const NATIVE: [&str; 4] = ["SET", "DELIFEQ", "DELEX", "EVALSHA"];
-/// More words than any command of the library has.
-const WORDS: usize = 1_000;
-const SILENCE: Duration = Duration::from_secs(60);
+/// The commands other than `EVAL` that the library uses to operate on a lock.
+const NATIVE_LOCK_COMMANDS: [&str; 4] = ["SET", "DELIFEQ", "DELEX", "EVALSHA"];
+/// The most words that the server reads for one command. No command of the library is this long.
+const MAX_WORDS: usize = 1_000;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,11 +1,11 @@
-//! Fencing tokens on real servers, without any of the assumptions about time: clients with wrong wall clocks,
-//! keys that vanish while they are held, and requests and replies that are lost, late or sent twice.
+//! The fencing stress test checks that fencing tokens stay correct on real servers even when Redlock's timing
+//! assumptions fail. Clients have wrong wall clocks, lock keys are deleted while they are held, and messages
+//! are lost, delayed or duplicated. Two clients therefore often hold the same lock at once. Their fencing
+//! tokens must still differ, and a lock must have a higher token than every lock that was acquired before it
+//! was requested. All clients run in one process, so the order of their calls is known.
 //!
-//! Two clients often hold the same lock at once here. Their tokens must still differ, and a lock that is
-//! requested after another was won must have a higher one. All times are those of one process.
-//!
-//! A script with an error on purpose shows that the checks find it: see [`Broken`]. One of the errors takes a
-//! coincidence that no run has had yet, so it has a history of its own: see [`late_raise`].
+//! [`Broken`] lists deliberate bugs that show that the test detects violations. One of them needs an order of
+//! requests that is too rare for a random run, so [`late_raise`] arranges that order explicitly.
 
 use std::{
     num::NonZeroU64,
@@ -26,10 +26,10 @@ pub use self::{
     network::Counts,
     scripts::Broken,
 };
-use self::{network::Wire, scripts::Scripts};
+use self::{network::FaultyNetwork, scripts::BuggyNode};
 use crate::{
     adapter::Adapter,
-    proxy::{Proxy, Then},
+    proxy::{AfterDrop, Proxy},
     server::Server,
 };
 
@@ -38,55 +38,57 @@ mod lowering;
 mod network;
 mod scripts;
 
-/// A run.
+/// The settings of a fencing stress run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How long it takes, unless it finds a violation.
+    /// How long the run lasts. It ends early if it finds a violation.
     pub length: Duration,
-    /// The seed of all choices. The machine's own timing differs from run to run.
+    /// The seed for all random choices. Runs with the same seed still differ, because they depend on real
+    /// timing.
     pub seed: u64,
-    /// How many clients there are.
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// How many servers there are.
+    /// The number of Redis servers.
     pub nodes: usize,
-    /// Whether servers restart, without their data. The fencing quorum is then all but one, and clients have
-    /// the restart guard.
+    /// Whether to restart servers without their data. To tolerate the lost counters, the clients then use the
+    /// restart guard and a fencing quorum of all servers but one.
     pub restarts: bool,
-    /// What is wrong with the servers' scripts, or with the clients.
+    /// A deliberate bug to enable in the Lua scripts or the clients, to show that the test detects it.
     pub broken: Option<Broken>,
 }
 
 /// The result of a run.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// Locks that were acquired.
+    /// The number of locks that were acquired.
     pub acquires: u64,
-    /// Calls that failed.
+    /// The number of calls that failed to acquire a lock.
     pub failures: u64,
-    /// Locks that were won while another one on a resource was still held: the run breaks mutual exclusion.
+    /// How often a client acquired a resource that another client still held. Overlaps are expected, because
+    /// the run breaks mutual exclusion on purpose.
     pub overlaps: u64,
-    /// What the network did.
+    /// The numbers of lost, delayed and duplicated messages.
     pub counts: Counts,
-    /// Keys that were removed while they were there.
+    /// The number of lock keys that the test deleted from the servers.
     pub removed: u64,
-    /// Restarts of servers, each of which lost its keys and counters.
+    /// The number of server restarts, each of which erased that server's lock keys and fencing counters.
     pub restarts: u64,
-    /// Connections that were cut, and replies that were cut off with them.
+    /// How often a proxy was told to close its connections, either at once or in place of delivering a reply.
     pub cuts: u64,
-    /// The violations: the run ends at the first one.
+    /// The violations that were found. The run stops soon after the first one.
     pub violations: Vec<Violation>,
 }
 
-/// Runs it, in the current tokio runtime.
+/// Runs the fencing stress test on the current tokio runtime.
 ///
 /// # Panics
 ///
-/// When a server does not start, or a command of the run itself fails.
+/// Panics if a server does not start, or if a client or fault injection task panics.
 pub async fn run(plan: &Plan) -> Report {
     let servers = Server::start_some(plan.nodes);
-    let proxies: Vec<_> = servers.iter().map(Proxy::forgetful).collect();
+    let proxies: Vec<_> = servers.iter().map(Proxy::without_recording).collect();
     let mut seeds = ChaCha8Rng::seed_from_u64(plan.seed);
-    let world = Arc::new(World {
+    let state = Arc::new(RunState {
         judge: Judge::default(),
         counts: Counts::default(),
         failures: AtomicU64::new(0),
@@ -101,37 +103,41 @@ pub async fn run(plan: &Plan) -> Report {
         let mut nodes = Vec::new();
         for (server, proxy) in servers.iter().zip(&proxies) {
             let node = adapter.open(&proxy.url());
-            let node = Scripts::new(node, server, plan.broken).await;
-            nodes.push(Wire::new(node, &world, ChaCha8Rng::from_rng(&mut rng)));
+            let node = BuggyNode::new(node, server, plan.broken).await;
+            nodes.push(FaultyNetwork::new(node, &state, ChaCha8Rng::from_rng(&mut rng)));
         }
-        let runtime = Skewed { runtime: TokioRuntime::current(), by: skew(number, &mut rng) };
+        let runtime = SkewedRuntime { runtime: TokioRuntime::current(), by: skew(number, &mut rng) };
         let mut redlock = Redlock::builder(runtime).nodes(nodes).node_timeout(MAX_TTL).fenced();
         if plan.restarts {
             redlock = redlock.fence_quorum(plan.nodes - 1).max_ttl(MAX_TTL);
         }
         let redlock = redlock.build().expect("valid settings");
-        let worker = Worker { number, redlock, world: world.clone(), rng };
+        let worker = Worker { number, redlock, state: state.clone(), rng };
         tasks.push(tokio::spawn(worker.work()));
     }
-    let cutting = tokio::spawn(cut(proxies, world.clone(), ChaCha8Rng::from_rng(&mut seeds)));
+    let cutting = tokio::spawn(disrupt_connections(proxies, state.clone(), ChaCha8Rng::from_rng(&mut seeds)));
     let clients = servers.iter().map(Server::client).collect();
-    let removing = tokio::spawn(remove(clients, world.clone(), ChaCha8Rng::from_rng(&mut seeds)));
-    let (there, rng, restarts) = (world.clone(), ChaCha8Rng::from_rng(&mut seeds), plan.restarts);
-    // It waits for servers on a thread of its own, and ends them in the end.
-    let restarting = tokio::task::spawn_blocking(move || restart(servers, &there, rng, restarts));
+    let removing = tokio::spawn(delete_keys(clients, state.clone(), ChaCha8Rng::from_rng(&mut seeds)));
+    let (shared, rng, restarts) = (state.clone(), ChaCha8Rng::from_rng(&mut seeds), plan.restarts);
+    // Restarting a server blocks, so it needs its own thread. That thread owns the servers, and stops them
+    // when the run ends.
+    let restarting = tokio::task::spawn_blocking(move || restart_servers(servers, &shared, rng, restarts));
     for task in tasks {
-        task.await.expect("a client");
+        task.await.expect("a client task panicked");
     }
-    let (removed, cuts) = (removing.await.expect("the removals"), cutting.await.expect("the cuts"));
-    let restarts = restarting.await.expect("the restarts");
-    let (acquires, overlaps, violations) = world.judge.verdict();
-    let (failures, counts) = (world.failures.load(Ordering::Relaxed), world.counts.copy());
+    let (removed, cuts) = (
+        removing.await.expect("the key deletion task panicked"),
+        cutting.await.expect("the connection fault task panicked"),
+    );
+    let restarts = restarting.await.expect("the server restart thread panicked");
+    let (acquires, overlaps, violations) = state.judge.verdict();
+    let (failures, counts) = (state.failures.load(Ordering::Relaxed), state.counts.snapshot());
     Report { acquires, failures, overlaps, counts, removed, restarts, cuts, violations }
 }
 
-/// What all of a run share.
+/// The state that all clients and fault injection tasks of a run share.
 #[derive(Debug)]
-struct World {
+struct RunState {
     judge: Judge,
     counts: Counts,
     failures: AtomicU64,
@@ -140,7 +146,7 @@ struct World {
     broken: Option<Broken>,
 }
 
-impl World {
+impl RunState {
     fn is_over(&self) -> bool {
         if Instant::now() >= self.end || self.judge.has_violations() {
             self.over.store(true, Ordering::Relaxed);
@@ -152,26 +158,26 @@ impl World {
 struct Worker {
     number: usize,
     redlock: Redlock,
-    world: Arc<World>,
+    state: Arc<RunState>,
     rng: ChaCha8Rng,
 }
 
 impl Worker {
     async fn work(mut self) {
-        while !self.world.is_over() {
-            let resources = SETS[self.rng.random_range(0..SETS.len())];
+        while !self.state.is_over() {
+            let resources = RESOURCE_SETS[self.rng.random_range(0..RESOURCE_SETS.len())];
             let ttl = MAX_TTL.mul_f64(self.rng.random_range(0.15..1.0));
             let request = self.redlock.lock(resources, ttl).retry_count(self.rng.random_range(0..3));
-            let request = request.retry_delay(SHORT).retry_jitter(SHORT);
-            let begun = self.world.judge.begin(resources);
+            let request = request.retry_delay(RETRY_DELAY).retry_jitter(RETRY_DELAY);
+            let highest_before = self.state.judge.begin(resources);
             match request.await {
                 Ok(lock) => {
-                    let fence = lock.fence().expect("a fenced lock").get();
+                    let fence = lock.fence().expect("a fenced lock should have a fencing token").get();
                     let until = Instant::now() + lock.remaining();
-                    self.world.judge.complete(self.number, resources, begun, fence, until);
+                    self.state.judge.complete(self.number, resources, highest_before, fence, until);
                     self.hold(lock, resources).await;
                 }
-                Err(_) => drop(self.world.failures.fetch_add(1, Ordering::Relaxed)),
+                Err(_) => drop(self.state.failures.fetch_add(1, Ordering::Relaxed)),
             }
             self.pause(2_000).await;
         }
@@ -182,10 +188,10 @@ impl Worker {
         self.pause(3_000).await;
         if self.rng.random_bool(0.2) {
             let _ = lock.extend(MAX_TTL / 2).await;
-            assert_eq!(lock.fence(), fence, "an extension keeps the token");
+            assert_eq!(lock.fence(), fence, "extending a lock must not change its fencing token");
             self.pause(3_000).await;
         }
-        self.world.judge.over(resources, fence.map_or(0, NonZeroU64::get));
+        self.state.judge.release(resources, fence.map_or(0, NonZeroU64::get));
         match self.rng.random_range(0..10) {
             0 => lock.forget(),
             1..4 => drop(lock),
@@ -193,33 +199,34 @@ impl Worker {
         }
     }
 
-    /// For up to so many microseconds.
-    async fn pause(&mut self, most: u64) {
-        let micros = self.rng.random_range(0..most);
+    /// Sleeps for a random time of less than `max_micros` microseconds.
+    async fn pause(&mut self, max_micros: u64) {
+        let micros = self.rng.random_range(0..max_micros);
         tokio::time::sleep(Duration::from_micros(micros)).await;
     }
 }
 
-/// Removes keys at random until the end.
-async fn remove(servers: Vec<Client>, world: Arc<World>, mut rng: ChaCha8Rng) -> u64 {
+/// Deletes random lock keys from random servers until the run ends, which lets several clients hold the same
+/// lock. Returns the number of deleted lock keys.
+async fn delete_keys(servers: Vec<Client>, state: Arc<RunState>, mut rng: ChaCha8Rng) -> u64 {
     let mut connections: Vec<Option<MultiplexedConnection>> = servers.iter().map(|_| None).collect();
     let mut removed = 0;
-    while !world.is_over() {
-        let place = rng.random_range(0..connections.len());
-        // It breaks when its server restarts.
-        if connections[place].is_none() {
-            connections[place] = servers[place].get_multiplexed_async_connection().await.ok();
+    while !state.is_over() {
+        let index = rng.random_range(0..connections.len());
+        // Connect on first use, and reconnect after a server restart has broken the connection.
+        if connections[index].is_none() {
+            connections[index] = servers[index].get_multiplexed_async_connection().await.ok();
         }
         let resource = RESOURCES[rng.random_range(0..RESOURCES.len())];
         let mut command = redis::cmd("DEL");
         command.arg(resource);
-        if world.broken == Some(Broken::CounterDiesWithItsKey) {
+        if state.broken == Some(Broken::CounterDiesWithItsKey) {
             command.arg(redlock_core::redis::SideKey::counter(resource).to_string());
         }
-        if let Some(connection) = &mut connections[place] {
+        if let Some(connection) = &mut connections[index] {
             match command.query_async::<u64>(connection).await {
-                Ok(gone) => removed += gone.min(1),
-                Err(_) => connections[place] = None,
+                Ok(deleted) => removed += deleted.min(1),
+                Err(_) => connections[index] = None,
             }
         }
         tokio::time::sleep(Duration::from_micros(rng.random_range(0..2_000))).await;
@@ -227,27 +234,31 @@ async fn remove(servers: Vec<Client>, world: Arc<World>, mut rng: ChaCha8Rng) ->
     removed
 }
 
-/// Restarts servers without their data until the end. The next one waits until a lock on each resource was
-/// won: a fencing quorum of 4 of 5 allows for two losses between two locks.
-fn restart(mut servers: Vec<Server>, world: &World, mut rng: ChaCha8Rng, restarts: bool) -> u64 {
-    let (mut number, mut wins) = (0, world.judge.wins());
-    while !world.is_over() {
+/// Restarts random servers without their data until the run ends, and returns the number of restarts. If
+/// `restarts` is false, this only keeps the servers running.
+///
+/// A fencing quorum of 4 out of 5 tolerates only two lost counters between consecutive locks. To stay within
+/// that limit, each restart waits until every resource has been locked since the previous restart.
+fn restart_servers(mut servers: Vec<Server>, state: &RunState, mut rng: ChaCha8Rng, restarts: bool) -> u64 {
+    let (mut number, mut wins) = (0, state.judge.wins());
+    while !state.is_over() {
         std::thread::sleep(Duration::from_millis(50));
-        let now = world.judge.wins();
+        let now = state.judge.wins();
         if restarts && RESOURCES.iter().all(|resource| now.get(resource) > wins.get(resource)) {
-            let place = rng.random_range(0..servers.len());
-            servers[place].restart_empty();
+            let index = rng.random_range(0..servers.len());
+            servers[index].restart_empty();
             number += 1;
-            wins = world.judge.wins();
+            wins = state.judge.wins();
         }
     }
     number
 }
 
-/// Cuts connections and holds bytes up, at random, until the end.
-async fn cut(proxies: Vec<Proxy>, world: Arc<World>, mut rng: ChaCha8Rng) -> u64 {
+/// Makes random proxies close their connections, drop replies or stall traffic until the run ends. Returns
+/// the number of requested disconnections.
+async fn disrupt_connections(proxies: Vec<Proxy>, state: Arc<RunState>, mut rng: ChaCha8Rng) -> u64 {
     let mut cuts = 0;
-    while !world.is_over() {
+    while !state.is_over() {
         let proxy = &proxies[rng.random_range(0..proxies.len())];
         match rng.random_range(0..4) {
             0 => {
@@ -255,7 +266,7 @@ async fn cut(proxies: Vec<Proxy>, world: Arc<World>, mut rng: ChaCha8Rng) -> u64
                 cuts += 1;
             }
             1 => {
-                proxy.eat_replies("EVAL", 2, Then::Cut);
+                proxy.drop_replies("EVAL", 2, AfterDrop::Cut);
                 cuts += 2;
             }
             _ => {
@@ -269,24 +280,24 @@ async fn cut(proxies: Vec<Proxy>, world: Arc<World>, mut rng: ChaCha8Rng) -> u64
     cuts
 }
 
-/// A runtime whose wall clock is wrong.
+/// A runtime that adds an error to the wall clock. The monotonic clock is unchanged.
 #[derive(Debug)]
-struct Skewed {
+struct SkewedRuntime {
     runtime: TokioRuntime,
     by: Skew,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Skew {
-    /// It shows 1970.
+    /// The wall clock always reads 1970, as if it had never been set.
     Unset,
-    /// In seconds.
+    /// The wall clock is ahead by this many seconds.
     Ahead(u64),
-    /// In microseconds.
+    /// The wall clock is behind by this many microseconds.
     Behind(u64),
 }
 
-impl Runtime for Skewed {
+impl Runtime for SkewedRuntime {
     fn now(&self) -> Instant {
         self.runtime.now()
     }
@@ -309,7 +320,11 @@ impl Runtime for Skewed {
     }
 }
 
-/// Most clocks are behind: where one is ahead, the nodes take their own time and a second, and agree.
+/// Chooses the wall clock error of client `number`.
+///
+/// Clients propose their wall clock time as the next fencing counter. Most clocks are set behind, because
+/// each server then increments its own counter, and the counters can disagree. A clock that is ahead tests
+/// less: the servers accept its proposal (up to their own time plus one second), and so tend to agree.
 fn skew(number: usize, rng: &mut ChaCha8Rng) -> Skew {
     match number % 4 {
         0 => Skew::Behind(rng.random_range(0..2_000)),
@@ -320,7 +335,10 @@ fn skew(number: usize, rng: &mut ChaCha8Rng) -> Skew {
 }
 
 const RESOURCES: [&str; 2] = ["x", "y"];
-const SETS: [&[&str]; 4] = [&["x"], &["x"], &["y"], &["x", "y"]];
-/// Locks overlap as their keys are removed. So it may be as long as a busy machine needs for a round.
+/// The sets of resources that a client chooses from for each lock.
+const RESOURCE_SETS: [&[&str]; 4] = [&["x"], &["x"], &["y"], &["x", "y"]];
+/// The longest TTL, which is also the node timeout. It can be long enough for a busy machine to finish a
+/// round, because the test causes overlapping locks by deleting keys and does not need them to expire.
 const MAX_TTL: Duration = Duration::from_secs(2);
-const SHORT: Duration = Duration::from_millis(3);
+/// The delay and the jitter between a client's attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(3);

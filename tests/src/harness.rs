@@ -1,4 +1,8 @@
-//! In-memory nodes and lock managers on a simulated runtime.
+//! The fixture for deterministic tests, which need neither real servers nor real time.
+//!
+//! A `Harness` creates in-memory nodes and lock managers on a simulated runtime, where sleeping takes no real
+//! time and a seed makes every run repeatable. Tests can wrap a node in `MinimalBackend` to remove its
+//! optional features, or in `Interceptor` to delay or fail its requests.
 
 use std::{
     fmt,
@@ -17,25 +21,25 @@ use tokio::sync::oneshot;
 
 use crate::sim_runtime::{Sim, SimRuntime};
 
-/// In-memory nodes, and the simulation that runs them and their clients.
+/// A set of in-memory nodes, and the simulation that runs them and their clients.
 #[derive(Debug)]
 pub struct Harness {
-    /// The run.
+    /// The simulation, which schedules the tasks and owns the clock.
     pub sim: Sim,
-    /// The runtime of the nodes, and of the managers.
+    /// The simulated runtime that the nodes and the lock managers share.
     pub runtime: SimRuntime,
     /// The nodes, named "node 0" and so on.
     pub nodes: Vec<MemoryBackend>,
 }
 
 impl Harness {
-    /// A run with the seed 1.
+    /// Creates a harness with `nodes` nodes and the fixed seed 1.
     #[must_use]
     pub fn new(nodes: usize) -> Self {
         Self::seeded(1, nodes)
     }
 
-    /// A run with this seed.
+    /// Creates a harness with `nodes` nodes. `seed` determines the task order, lock tokens and jitter.
     #[must_use]
     pub fn seeded(seed: u64, nodes: usize) -> Self {
         let sim = Sim::new(seed);
@@ -45,68 +49,69 @@ impl Harness {
         Self { sim, runtime, nodes }
     }
 
-    /// A manager with the defaults.
+    /// Returns a new lock manager that uses all nodes and the default options.
     #[must_use]
     pub fn redlock(&self) -> Redlock {
-        self.builder().build().expect("nodes")
+        self.builder().build().expect("the harness should have at least one node")
     }
 
-    /// A builder for a manager of all nodes.
+    /// Returns a builder for a lock manager that uses all nodes.
     pub fn builder(&self) -> RedlockBuilder {
         self.builder_over(|node| node)
     }
 
-    /// A manager over wrapped nodes.
+    /// Returns a new lock manager with the default options, after passing each node through `wrap`.
     #[must_use]
     pub fn redlock_over<B: LockBackend>(&self, wrap: impl Fn(MemoryBackend) -> B) -> Redlock {
-        self.builder_over(wrap).build().expect("nodes")
+        self.builder_over(wrap).build().expect("the harness should have at least one node")
     }
 
-    /// A builder for a manager over wrapped nodes.
+    /// Returns a builder for a lock manager, after passing each node through `wrap`.
     pub fn builder_over<B: LockBackend>(&self, wrap: impl Fn(MemoryBackend) -> B) -> RedlockBuilder {
         let nodes = self.nodes.iter().cloned().map(wrap);
         Redlock::builder(self.runtime.clone()).nodes(nodes).entropy(self.sim.entropy())
     }
 
-    /// Another way to a node, on which a request takes longer, by the delay for its verb, and may be overtaken.
-    pub fn detour(
+    /// Wraps `node` so that each request reaches it only after `delay(verb)`, where `verb` is "acquire",
+    /// "extend" or "release". A later request with a shorter delay can overtake an earlier request.
+    pub fn with_request_delay(
         &self,
         node: MemoryBackend,
         delay: impl Fn(&str) -> Duration + Send + Sync + 'static,
-    ) -> Between {
+    ) -> Interceptor {
         let runtime = self.runtime.clone();
-        Between::new(node, move |verb, request| runtime.sleep(delay(verb)).then(|()| request).boxed())
+        Interceptor::new(node, move |verb, request| runtime.sleep(delay(verb)).then(|()| request).boxed())
     }
 
-    /// Runs a test of this harness to its end.
+    /// Passes this harness to the async closure `test`, and runs the simulation until `test` completes.
     pub fn test<T>(&self, test: impl AsyncFnOnce(&Self) -> T) -> T {
         self.run(test(self))
     }
 
-    /// Runs the future to its end.
+    /// Runs the simulation until `future` completes, and returns its output.
     pub fn run<T>(&self, future: impl Future<Output = T>) -> T {
         self.sim.run(future)
     }
 
-    /// The simulated time.
+    /// Returns the current simulated time.
     #[must_use]
     pub fn now(&self) -> Instant {
         self.runtime.now()
     }
 
-    /// Waits this many ms.
+    /// Sleeps for `millis` milliseconds of simulated time.
     pub async fn sleep(&self, millis: u64) {
         self.runtime.sleep(ms(millis)).await;
     }
 
-    /// The output of `future`, and how long it took.
+    /// Awaits `future`, and returns its output and the simulated time that it took.
     pub async fn timed<T>(&self, future: impl IntoFuture<Output = T>) -> (T, Duration) {
         let start = self.now();
         let output = future.await;
         (output, self.now() - start)
     }
 
-    /// Drops the future after this time, unless it is done.
+    /// Awaits `future` for at most `after`. If the time runs out, drops the future and returns `None`.
     pub async fn cancel_after<T>(&self, after: Duration, future: impl IntoFuture<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
@@ -115,47 +120,48 @@ impl Harness {
         }
     }
 
-    /// The value of a key on each node.
+    /// Returns the value of `key` on each node.
     #[must_use]
     pub fn values(&self, key: &str) -> Vec<Option<String>> {
         self.nodes.iter().map(|node| node.get(key)).collect()
     }
 
-    /// Panics if a node has the key.
+    /// Asserts that `key` does not exist on any node.
     pub fn assert_free(&self, key: &str) {
         assert!(self.values(key).iter().all(Option::is_none), "{:?}", self.values(key));
     }
 
-    /// How many requests each node has received.
+    /// Returns the number of requests that each node has received.
     #[must_use]
     pub fn requests(&self) -> Vec<u64> {
         self.nodes.iter().map(MemoryBackend::requests).collect()
     }
 
-    /// More than half of the nodes.
+    /// Returns the smallest number of nodes that form a majority.
     #[must_use]
     pub fn quorum(&self) -> usize {
         self.nodes.len() / 2 + 1
     }
 
-    /// On how many nodes a key holds this value.
+    /// Returns the number of nodes on which `key` is set to `value`.
     #[must_use]
     pub fn holding(&self, key: &str, value: &str) -> usize {
         self.nodes.iter().filter(|node| node.get(key).as_deref() == Some(value)).count()
     }
 
-    /// Panics if tasks or timers are left.
-    pub fn assert_at_rest(&self) {
+    /// Asserts that no background tasks or timers remain in the simulation.
+    pub fn assert_idle(&self) {
         assert_eq!((self.runtime.tasks(), self.runtime.timers()), (0, 0), "tasks and timers");
     }
 }
 
-/// A node that can do what every backend has to, and nothing more.
+/// A backend that implements only the required methods of `LockBackend`. Tests use it to check how the
+/// library behaves when a custom backend lacks the optional features.
 #[derive(Debug)]
-pub struct Plain(pub MemoryBackend);
+pub struct MinimalBackend(pub MemoryBackend);
 
 #[async_trait]
-impl LockBackend for Plain {
+impl LockBackend for MinimalBackend {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         self.0.acquire(request).await
     }
@@ -169,57 +175,67 @@ impl LockBackend for Plain {
     }
 }
 
-/// A node that can only lock, behind something that gets each request first, with its verb. That may pass the
-/// request on, now or later, or fail in its place.
-pub struct Between {
+/// A backend that hands each request to a closure before the node sees it, so that a test can inject faults.
+///
+/// The closure receives the verb ("acquire", "extend" or "release") and a future that performs the request.
+/// It can await that future immediately or after a delay, or return an error instead. Other kinds of request
+/// are not supported.
+pub struct Interceptor {
     node: MemoryBackend,
-    between: Box<Way>,
+    intercept: Box<InterceptFn>,
 }
 
-type Way = dyn for<'a> Fn(&'static str, Passing<'a>) -> Passing<'a> + Send + Sync;
+type InterceptFn = dyn for<'a> Fn(&'static str, RequestFuture<'a>) -> RequestFuture<'a> + Send + Sync;
 
-/// A request on its way. Only who asked gets the reply.
-pub type Passing<'a, T = ()> = BoxFuture<'a, Result<T, BackendError>>;
+/// A future that performs a request on a node. An `Interceptor`'s closure sees it with `T = ()`, because the
+/// node's reply bypasses the closure and goes directly to the caller.
+pub type RequestFuture<'a, T = ()> = BoxFuture<'a, Result<T, BackendError>>;
 
-impl Between {
-    /// Nothing reaches the node but through `between`.
+impl Interceptor {
+    /// Wraps `node` so that every request goes through `intercept`.
     pub fn new(
         node: MemoryBackend,
-        between: impl for<'a> Fn(&'static str, Passing<'a>) -> Passing<'a> + Send + Sync + 'static,
+        intercept: impl for<'a> Fn(&'static str, RequestFuture<'a>) -> RequestFuture<'a> + Send + Sync + 'static,
     ) -> Self {
-        Self { node, between: Box::new(between) }
+        Self { node, intercept: Box::new(intercept) }
     }
 
-    fn pass<'a, T: Send + 'a>(&self, verb: &'static str, request: Passing<'a, T>) -> Passing<'a, T> {
+    fn forward<'a, T: Send + 'a>(
+        &self,
+        verb: &'static str,
+        request: RequestFuture<'a, T>,
+    ) -> RequestFuture<'a, T> {
         let (sender, reply) = oneshot::channel();
         let request = async {
             drop(sender.send(request.await?));
             Ok(())
         };
-        let passed = (self.between)(verb, Box::pin(request));
+        let intercepted = (self.intercept)(verb, Box::pin(request));
         Box::pin(async {
-            passed.await?;
-            Ok(reply.await.expect("the request was passed on"))
+            intercepted.await?;
+            Ok(reply.await.expect("an interceptor that returns `Ok` must run the request"))
         })
     }
 }
 
-/// Without `async_trait`, whose methods cannot panic before there is a future.
-macro_rules! pass {
+/// Implements `LockBackend` methods that call the interceptor's closure before they return a future. With
+/// `async_trait`, the closure would run only when the future is polled, so tests could not simulate a backend
+/// that panics in the method call itself.
+macro_rules! forward {
     ($($verb:ident: $Request:ident => $Reply:ty,)*) => {$(
-        fn $verb<'s, 'r, 'a>(&'s self, request: $Request<'r>) -> Passing<'a, $Reply>
+        fn $verb<'s, 'r, 'a>(&'s self, request: $Request<'r>) -> RequestFuture<'a, $Reply>
         where
             's: 'a,
             'r: 'a,
             Self: 'a,
         {
-            self.pass(stringify!($verb), self.node.$verb(request))
+            self.forward(stringify!($verb), self.node.$verb(request))
         }
     )*};
 }
 
-impl LockBackend for Between {
-    pass! {
+impl LockBackend for Interceptor {
+    forward! {
         acquire: Acquire => AcquireReply,
         extend: Extend => AcquireReply,
         release: Release => ReleaseReply,
@@ -230,17 +246,19 @@ impl LockBackend for Between {
     }
 }
 
-impl fmt::Debug for Between {
+impl fmt::Debug for Interceptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.node.fmt(f)
     }
 }
 
-/// One letter for each node's reply: `g`ranted, `r`efused, re`m`oved, `n`ot held, `x` failed, `l`ate, `.` not
-/// waited for.
+/// Summarizes the replies in `error`'s report as one character per node, for compact assertions.
+///
+/// The codes are `g` (granted), `r` (refused), `m` (removed), `n` (not held), `x` (failed), `l` (granted too
+/// late) and `.` (still pending when the attempt ended).
 #[must_use]
-pub fn answers(error: &Error) -> String {
-    let answer = |answer: &NodeReply| match answer.outcome {
+pub fn outcome_codes(error: &Error) -> String {
+    let code = |reply: &NodeReply| match reply.outcome {
         NodeOutcome::Granted => 'g',
         NodeOutcome::Refused => 'r',
         NodeOutcome::Removed => 'm',
@@ -250,22 +268,22 @@ pub fn answers(error: &Error) -> String {
         NodeOutcome::Pending => '.',
         _ => '?',
     };
-    error.report().expect("an error of an attempt").replies.iter().map(answer).collect()
+    error.report().expect("the error should include a report").replies.iter().map(code).collect()
 }
 
-/// How many attempts were made before this error.
+/// Returns the number of attempts that the call made before it failed with `error`.
 #[must_use]
 pub fn attempts(error: &Error) -> u32 {
-    error.report().expect("an error of an attempt").attempts
+    error.report().expect("the error should include a report").attempts
 }
 
-/// A duration of ms.
+/// Returns a duration of `millis` milliseconds.
 #[must_use]
 pub fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// A duration of seconds.
+/// Returns a duration of `seconds` seconds.
 #[must_use]
 pub fn s(seconds: u64) -> Duration {
     Duration::from_secs(seconds)

@@ -1,6 +1,11 @@
-//! The foundations of the redlock crates' tests: a simulated runtime, and real servers.
+//! Shared support code for testing the redlock crates.
+//!
+//! Deterministic tests run in-memory nodes on a simulated runtime (`harness`, `sim_runtime`). Tests of real
+//! I/O start Redis servers (`server`, `cluster`, `sentinel`) and inject network faults (`proxy`, `netns`,
+//! `fake`). This crate also contains the code behind the benchmarks and the simulation, chaos, fencing and
+//! soak programs, and it runs the Rust examples in the documentation as doctests.
 
-// A panic is how a test fails.
+// These helpers fail a test by panicking, so there is no need to document each panic.
 #![allow(clippy::missing_panics_doc)]
 
 use std::error::Error;
@@ -22,41 +27,41 @@ pub mod sim_runtime;
 pub mod simulation;
 pub mod soak;
 
-/// Reads the seed of an option: a number, or `random`.
+/// Parses the value of a `--seed` option, which is either a number or the word `random`.
 ///
 /// # Errors
 ///
-/// Anything else, or a system without random numbers.
+/// Fails if `text` is neither, or if the operating system cannot provide a random number.
 pub fn seed(text: &str) -> Result<u64, Box<dyn Error + Send + Sync>> {
     Ok(if text == "random" { SysRng.try_next_u64()? } else { text.parse()? })
 }
 
-/// The examples of the README.
+/// Runs the Rust examples in `README.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 pub struct Readme;
 
-/// The samples of the guide.
+/// Runs the Rust examples in `docs/guide.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guide.md")]
 pub struct Guide;
 
-/// The samples of the page about fencing tokens.
+/// Runs the Rust examples in `docs/fencing.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/fencing.md")]
 pub struct FencingTokens;
 
-/// The sample of the page about sharing.
+/// Runs the Rust examples in `docs/sharing.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/sharing.md")]
 pub struct Sharing;
 
-/// The sample of the page about options.
+/// Runs the Rust examples in `docs/options.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/options.md")]
 pub struct Options;
 
-/// The samples of the recipes.
+/// Runs the Rust examples in `docs/recipes.md` as doctests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/recipes.md")]
 pub struct Recipes;

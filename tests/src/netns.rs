@@ -1,4 +1,7 @@
-//! A network namespace for one server. It can be cut off: then the kernel silently drops all packets.
+//! Runs a server in its own Linux network namespace, so that tests can create a real network partition.
+//!
+//! A pair of virtual Ethernet interfaces connects the namespace to the host. During a partition, the kernel
+//! silently drops the packets on that link, so the client sees neither an error nor a closed connection.
 
 use std::{
     fmt,
@@ -7,108 +10,113 @@ use std::{
     sync::atomic::{AtomicU8, Ordering},
 };
 
-/// A network namespace, and the pair of virtual interfaces that leads there. `Drop` removes them.
+/// A network namespace and the pair of virtual interfaces that connects it to the host. Dropping this value
+/// removes both.
 ///
-/// Needs root, and `ip` of iproute2.
+/// Requires root privileges and the `ip` command from iproute2.
 pub struct Namespace {
     name: String,
-    /// The interface on the host's side.
+    /// The name of the virtual interface on the host's side.
     device: String,
-    /// The third octet of both addresses: 198.18.x.1 and 198.18.x.2, of the range reserved for tests.
-    network: u8,
-    /// The hardware addresses of the host's side and of the namespace's.
-    hardware: [String; 2],
+    /// The `x` in the host's address 198.18.x.1 and the namespace's address 198.18.x.2. These addresses are
+    /// in a range that is reserved for tests.
+    subnet: u8,
+    /// The MAC addresses of the host's interface and the namespace's interface, in that order.
+    mac_addresses: [String; 2],
 }
 
 impl Namespace {
-    /// Creates one.
+    /// Creates a namespace and connects it to the host.
     ///
     /// # Panics
     ///
-    /// Without root, or without iproute2.
+    /// Panics if the process lacks root privileges or iproute2 is not installed.
     #[must_use]
     pub fn new() -> Self {
         remove_leftovers();
-        static MADE: AtomicU8 = AtomicU8::new(0);
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
+        static CREATED: AtomicU8 = AtomicU8::new(0);
+        let number = CREATED.fetch_add(1, Ordering::Relaxed);
         let [.., low] = process::id().to_be_bytes();
-        let network = low.wrapping_add(number);
+        let subnet = low.wrapping_add(number);
         let name = format!("{PREFIX}{}-{number}", process::id());
         let device = format!("rl{}.{number}", process::id());
-        let hardware = [1, 2].map(|end| format!("02:00:00:00:{network:02x}:{end:02x}"));
-        let namespace = Self { name, device, network, hardware };
-        let Self { name, device, hardware: [here, there], .. } = &namespace;
-        let ends = [namespace.here(), namespace.address()].map(|address| format!("{address}/30"));
+        let mac_addresses = [1, 2].map(|end| format!("02:00:00:00:{subnet:02x}:{end:02x}"));
+        let namespace = Self { name, device, subnet, mac_addresses };
+        let Self { name, device, mac_addresses: [host_mac, namespace_mac], .. } = &namespace;
+        let cidrs = [namespace.host_address(), namespace.address()].map(|address| format!("{address}/30"));
         ip(&["netns", "add", name]);
         ip(&[
-            "link", "add", device, "address", here, "type", "veth", "peer", "name", "there", "address",
-            there, "netns", name,
+            "link",
+            "add",
+            device,
+            "address",
+            host_mac,
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "there",
+            "address",
+            namespace_mac,
+            "netns",
+            name,
         ]);
-        ip(&["addr", "add", &ends[0], "dev", device]);
+        ip(&["addr", "add", &cidrs[0], "dev", device]);
         ip(&["link", "set", device, "up"]);
-        ip(&["-n", name, "addr", "add", &ends[1], "dev", "there"]);
+        ip(&["-n", name, "addr", "add", &cidrs[1], "dev", "there"]);
         ip(&["-n", name, "link", "set", "lo", "up"]);
         ip(&["-n", name, "link", "set", "there", "up"]);
         namespace.heal();
         namespace
     }
 
-    /// The address of a server in the namespace.
+    /// Returns the IP address at which the host reaches a server in the namespace.
     #[must_use]
     pub fn address(&self) -> String {
-        format!("198.18.{}.2", self.network)
+        format!("198.18.{}.2", self.subnet)
     }
 
-    /// Blocks both directions, without any error. Each side gets a hardware address that does not exist for
-    /// the other one, so its kernel sends and retransmits, and the other kernel drops the packets.
+    /// Silently drops all packets between the host and the namespace.
+    ///
+    /// Each side is given a wrong MAC address for its peer. The sender therefore keeps sending and
+    /// retransmitting without any error, while the receiver discards the packets.
     pub fn cut(&self) {
-        self.cut_way_in();
-        self.way_out(NOBODY);
+        self.cut_inbound();
+        self.set_outbound_mac(UNUSED_MAC);
     }
 
-    /// Blocks only what goes to the namespace. This begins and ends sooner, as no program has to enter that.
-    pub fn cut_way_in(&self) {
-        self.way_in(NOBODY);
+    /// Silently drops only the packets from the host to the namespace. This partition starts and heals faster
+    /// than a full `cut`, because changing this direction does not require `ip` to enter the namespace.
+    pub fn cut_inbound(&self) {
+        self.set_inbound_mac(UNUSED_MAC);
     }
 
-    /// Lets packets pass again.
+    /// Ends the partition by restoring the correct MAC addresses in both directions.
     pub fn heal(&self) {
-        let [here, there] = &self.hardware;
-        self.way_in(there);
-        self.way_out(here);
+        let [host_mac, namespace_mac] = &self.mac_addresses;
+        self.set_inbound_mac(namespace_mac);
+        self.set_outbound_mac(host_mac);
     }
 
-    /// The words before a command that runs in the namespace.
-    pub(crate) fn inside(&self) -> [&str; 4] {
+    /// Returns the arguments to put in front of a command to run it inside the namespace.
+    pub(crate) fn command_prefix(&self) -> [&str; 4] {
         ["ip", "netns", "exec", &self.name]
     }
 
-    fn here(&self) -> String {
-        format!("198.18.{}.1", self.network)
+    fn host_address(&self) -> String {
+        format!("198.18.{}.1", self.subnet)
     }
 
-    /// Sets the hardware address at which the host reaches the namespace.
-    fn way_in(&self, hardware: &str) {
+    /// Sets the destination MAC address of packets from the host to the namespace.
+    fn set_inbound_mac(&self, mac: &str) {
         let (address, device) = (self.address(), &self.device);
-        ip(&["neigh", "replace", &address, "lladdr", hardware, "dev", device, "nud", "permanent"]);
+        ip(&["neigh", "replace", &address, "lladdr", mac, "dev", device, "nud", "permanent"]);
     }
 
-    /// Sets the hardware address at which the namespace reaches the host.
-    fn way_out(&self, hardware: &str) {
-        let (address, name) = (self.here(), &self.name);
-        ip(&[
-            "-n",
-            name,
-            "neigh",
-            "replace",
-            &address,
-            "lladdr",
-            hardware,
-            "dev",
-            "there",
-            "nud",
-            "permanent",
-        ]);
+    /// Sets the destination MAC address of packets from the namespace to the host.
+    fn set_outbound_mac(&self, mac: &str) {
+        let (address, name) = (self.host_address(), &self.name);
+        ip(&["-n", name, "neigh", "replace", &address, "lladdr", mac, "dev", "there", "nud", "permanent"]);
     }
 }
 
@@ -120,7 +128,7 @@ impl Default for Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // This removes the interfaces, too.
+        // Deleting the namespace also deletes both virtual interfaces.
         let _ = Command::new("ip").args(["netns", "del", &self.name]).status();
     }
 }
@@ -134,11 +142,12 @@ impl fmt::Debug for Namespace {
 fn ip(words: &[&str]) {
     let output = Command::new("ip").args(words).output();
     let output = output.unwrap_or_else(|error| panic!("cannot run `ip`: {error}; {HINT}"));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "`ip {}` says {said:?}; {HINT}", words.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "`ip {}` says {stderr:?}; {HINT}", words.join(" "));
 }
 
-/// Removes the namespaces of processes that were killed.
+/// Removes namespaces left behind by test processes that were killed. A namespace's name contains the PID of
+/// its creator, which shows whether that process still exists.
 fn remove_leftovers() {
     let Ok(output) = Command::new("ip").args(["netns", "list"]).output() else { return };
     let list = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -151,6 +160,7 @@ fn remove_leftovers() {
 }
 
 const PREFIX: &str = "redlock-";
-/// A locally administered address, like those of the interfaces.
-const NOBODY: &str = "02:00:00:00:00:99";
-const HINT: &str = "it needs iproute2, which `./tests/run` installs, and root";
+/// A MAC address that neither interface has, so packets sent to it are discarded. Like the interfaces' own
+/// addresses, it is in the locally administered range.
+const UNUSED_MAC: &str = "02:00:00:00:00:99";
+const HINT: &str = "this test needs root privileges and iproute2, which `./tests/run` installs";

@@ -1,9 +1,11 @@
-//! A TCP proxy in front of a server. It can cut connections, and hold, delay or drop what passes. It runs on
-//! a thread of its own, so it serves tests on any runtime.
+//! A TCP proxy that injects network faults between clients and a real server.
+//!
+//! A test can close connections, and can hold, delay or drop the traffic on them. The proxy has its own tokio
+//! runtime and thread, so it works whichever async runtime the test uses.
 #![allow(
     clippy::missing_panics_doc,
     clippy::must_use_candidate,
-    reason = "a failed test panics with its reason"
+    reason = "test helpers report failures by panicking"
 )]
 
 use std::{
@@ -26,7 +28,7 @@ use tokio::{
 
 use crate::server::{ReservedPort, Server};
 
-/// Passes bytes between clients and one server until a test injects a fault.
+/// A proxy that forwards traffic between clients and one server unchanged until a test injects a fault.
 pub struct Proxy {
     port: u16,
     control: Arc<Control>,
@@ -34,18 +36,19 @@ pub struct Proxy {
 }
 
 struct Control {
-    /// The port of the server for new connections.
+    /// The port of the server to which new connections are forwarded.
     server: AtomicU16,
     mode: watch::Sender<Mode>,
-    seen: Mutex<Seen>,
+    traffic: Mutex<Traffic>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Mode {
-    /// A connection ends when this changes.
+    /// A counter that is incremented to close all open connections. Each connection watches it for changes.
     generation: u64,
-    /// The number of connections, from the first on, whose bytes are read and dropped.
-    swallowed: usize,
+    /// The number of connections whose requests are silently discarded, counted from the first connection
+    /// that the proxy accepted.
+    blackholed: usize,
     held: bool,
     refusing: bool,
     reply_delay: Duration,
@@ -53,78 +56,82 @@ struct Mode {
 }
 
 #[derive(Default)]
-struct Seen {
-    eat: Option<Eat>,
-    eaten: usize,
-    /// Whether the bytes of clients are not kept.
-    forgetful: bool,
-    /// All bytes of clients.
+struct Traffic {
+    drop_rule: Option<DropRule>,
+    dropped_replies: usize,
+    /// Whether to leave `requests` empty, so that its size does not grow during a long run.
+    skip_recording: bool,
+    /// Everything that clients have sent, on all connections.
     requests: Vec<u8>,
     connections: usize,
 }
 
-struct Eat {
+struct DropRule {
     word: Vec<u8>,
-    left: usize,
-    then: Then,
+    remaining: usize,
+    after_drop: AfterDrop,
 }
 
-/// What happens to the connection after a reply was dropped.
+/// What the proxy does with a connection after dropping a reply on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Then {
-    /// It is closed.
+pub enum AfterDrop {
+    /// Closes the connection.
     Cut,
-    /// It stays, and later replies pass.
+    /// Keeps the connection open and forwards later replies.
     Keep,
 }
 
 impl Proxy {
-    /// Starts a proxy on a free loopback port.
+    /// Starts a proxy for `server` on a free loopback port.
     pub fn to(server: &Server) -> Self {
-        Self::with(server, Seen::default())
+        Self::with(server, Traffic::default())
     }
 
-    /// Starts a proxy that does not keep the bytes of clients, for a long run.
-    pub fn forgetful(server: &Server) -> Self {
-        Self::with(server, Seen { forgetful: true, ..Seen::default() })
+    /// Starts a proxy that does not record what clients send, so that its memory use stays bounded during a
+    /// long run. [`Proxy::sent`] always returns 0 for such a proxy.
+    pub fn without_recording(server: &Server) -> Self {
+        Self::with(server, Traffic { skip_recording: true, ..Traffic::default() })
     }
 
-    fn with(server: &Server, seen: Seen) -> Self {
+    fn with(server: &Server, traffic: Traffic) -> Self {
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a runtime");
-        // Without blocking on the runtime: the test may run in a runtime of its own.
+        // Bind with a std listener instead of calling `block_on`, which would panic if the test is already
+        // running inside a tokio runtime.
         let listener = ReservedPort::new().listen();
         listener.set_nonblocking(true).expect("a socket option");
         let port = listener.local_addr().expect("a bound address").port();
         let server = AtomicU16::new(server.port());
-        let control = Arc::new(Control { server, mode: watch::Sender::default(), seen: Mutex::new(seen) });
-        let there = control.clone();
+        let control =
+            Arc::new(Control { server, mode: watch::Sender::default(), traffic: Mutex::new(traffic) });
+        let listener_control = control.clone();
         runtime.spawn(async move {
-            listen(TcpListener::from_std(listener).expect("a listener"), there).await;
+            listen(TcpListener::from_std(listener).expect("a listener"), listener_control).await;
         });
         Self { port, control, runtime: Some(runtime) }
     }
 
-    /// The port on 127.0.0.1.
+    /// Returns the proxy's port on 127.0.0.1.
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// The URL, without a password.
+    /// Returns the URL at which clients reach the proxy, without credentials.
     pub fn url(&self) -> String {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
-    /// Leads new connections to another server. Existing ones stay.
-    pub fn lead_to(&self, server: &Server) {
+    /// Forwards new connections to `server`. Open connections remain with the previous server.
+    pub fn redirect_to(&self, server: &Server) {
         self.control.server.store(server.port(), Ordering::Relaxed);
     }
 
-    /// Closes all connections. New ones are accepted.
+    /// Closes all open connections. Clients can reconnect immediately.
     pub fn cut(&self) {
         self.control.mode.send_modify(|mode| mode.generation += 1);
     }
 
-    /// Closes all connections, and each new one at once, until [`Proxy::accept`].
+    /// Closes all open connections, and immediately closes every new connection until [`Proxy::accept`] is
+    /// called.
     pub fn refuse(&self) {
         self.control.mode.send_modify(|mode| {
             mode.refusing = true;
@@ -137,56 +144,59 @@ impl Proxy {
         self.control.mode.send_modify(|mode| mode.refusing = false);
     }
 
-    /// Holds all bytes, in both directions, until [`Proxy::release`].
+    /// Stops forwarding in both directions until [`Proxy::release`] is called. No data is lost.
     pub fn hold(&self) {
         self.control.mode.send_modify(|mode| mode.held = true);
     }
 
-    /// Passes on the held bytes, and later ones.
+    /// Resumes forwarding after [`Proxy::hold`], starting with the data that was held.
     pub fn release(&self) {
         self.control.mode.send_modify(|mode| mode.held = false);
     }
 
-    /// Reads and drops all bytes of the existing connections, permanently. New ones work.
-    pub fn swallow(&self) {
-        self.swallow_first(self.connections());
+    /// Silently discards all further requests on the connections that are open now, so that they appear to
+    /// hang. New connections work normally.
+    pub fn blackhole(&self) {
+        self.blackhole_first(self.connections());
     }
 
-    /// As [`Proxy::swallow`], for this many connections, from the first on.
-    pub fn swallow_first(&self, connections: usize) {
-        self.control.mode.send_modify(|mode| mode.swallowed = connections);
+    /// Silently discards all further requests on the first `connections` connections, in the order in which
+    /// the proxy accepts them. This can include connections that do not exist yet.
+    pub fn blackhole_first(&self, connections: usize) {
+        self.control.mode.send_modify(|mode| mode.blackholed = connections);
     }
 
-    /// Delays replies by this time.
+    /// Delays every reply from the server by `delay`.
     pub fn delay_replies(&self, delay: Duration) {
         self.control.mode.send_modify(|mode| mode.reply_delay = delay);
     }
 
-    /// Delays the first reply over each new connection by this time, as a slow lookup or handshake would.
+    /// Delays the first reply on each new connection by `delay`, to simulate a slow DNS lookup or handshake.
     pub fn delay_logins(&self, delay: Duration) {
         self.control.mode.send_modify(|mode| mode.login_delay = delay);
     }
 
-    /// Drops the replies to the next `replies` requests that contain `word` (EVAL, for example). The server
-    /// runs them.
-    pub fn eat_replies(&self, word: &str, replies: usize, then: Then) {
-        self.control.seen().eat = Some(Eat { word: word.as_bytes().to_vec(), left: replies, then });
+    /// Drops the replies to the next `replies` requests that contain `word`, such as `EVAL`. The server still
+    /// executes those requests. `after_drop` decides whether the connection is then closed.
+    pub fn drop_replies(&self, word: &str, replies: usize, after_drop: AfterDrop) {
+        self.control.traffic().drop_rule =
+            Some(DropRule { word: word.as_bytes().to_vec(), remaining: replies, after_drop });
     }
 
-    /// How many replies have been dropped.
-    pub fn eaten(&self) -> usize {
-        self.control.seen().eaten
+    /// Returns the number of replies that the proxy has dropped because of [`Proxy::drop_replies`].
+    pub fn dropped_replies(&self) -> usize {
+        self.control.traffic().dropped_replies
     }
 
-    /// How often clients have sent a word.
+    /// Returns how many times `word` occurs in the data that clients have sent.
     pub fn sent(&self, word: &str) -> usize {
-        let seen = self.control.seen();
-        seen.requests.windows(word.len()).filter(|window| *window == word.as_bytes()).count()
+        let traffic = self.control.traffic();
+        traffic.requests.windows(word.len()).filter(|window| *window == word.as_bytes()).count()
     }
 
-    /// How many connections have been made.
+    /// Returns the number of connections that the proxy has accepted, excluding refused connections.
     pub fn connections(&self) -> usize {
-        self.control.seen().connections
+        self.control.traffic().connections
     }
 }
 
@@ -205,23 +215,23 @@ impl Drop for Proxy {
 }
 
 impl Control {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    fn traffic(&self) -> MutexGuard<'_, Traffic> {
+        self.traffic.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records what a client sends. Returns whether to drop the reply, and what happens to the connection
-    /// then.
-    fn note(&self, bytes: &[u8]) -> Option<Then> {
-        let mut seen = self.seen();
-        if !seen.forgetful {
-            seen.requests.extend_from_slice(bytes);
+    /// Records `bytes` that a client sent. If the reply to them must be dropped, returns what to do with the
+    /// connection afterwards.
+    fn record_request(&self, bytes: &[u8]) -> Option<AfterDrop> {
+        let mut traffic = self.traffic();
+        if !traffic.skip_recording {
+            traffic.requests.extend_from_slice(bytes);
         }
-        let eat = seen.eat.as_mut().filter(|eat| eat.left > 0)?;
-        if !bytes.windows(eat.word.len()).any(|window| window == eat.word) {
+        let drop_rule = traffic.drop_rule.as_mut().filter(|drop_rule| drop_rule.remaining > 0)?;
+        if !bytes.windows(drop_rule.word.len()).any(|window| window == drop_rule.word) {
             return None;
         }
-        eat.left -= 1;
-        Some(eat.then)
+        drop_rule.remaining -= 1;
+        Some(drop_rule.after_drop)
     }
 }
 
@@ -231,52 +241,54 @@ async fn listen(listener: TcpListener, control: Arc<Control>) {
             continue;
         }
         let number = {
-            let mut seen = control.seen();
-            seen.connections += 1;
-            seen.connections
+            let mut traffic = control.traffic();
+            traffic.connections += 1;
+            traffic.connections
         };
         let control = control.clone();
         tokio::spawn(async move {
             let generation = control.mode.borrow().generation;
             let mut mode = control.mode.subscribe();
             tokio::select! {
-                _ = pass(client, number, &control) => {}
+                _ = forward(client, number, &control) => {}
                 _ = mode.wait_for(|mode| mode.generation != generation) => {}
             }
         });
     }
 }
 
-async fn pass(client: TcpStream, number: usize, control: &Control) -> io::Result<()> {
+async fn forward(client: TcpStream, number: usize, control: &Control) -> io::Result<()> {
     let server = TcpStream::connect(("127.0.0.1", control.server.load(Ordering::Relaxed))).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_server, mut to_server) = server.into_split();
-    let eating = Mutex::new(None);
-    let eating = || eating.lock().unwrap_or_else(PoisonError::into_inner);
+    let pending_drop = Mutex::new(None);
+    let pending_drop = || pending_drop.lock().unwrap_or_else(PoisonError::into_inner);
     let requests = async {
-        let mut held = control.mode.subscribe();
-        let mut buffer = vec![0; CHUNK];
+        let mut mode_watch = control.mode.subscribe();
+        let mut buffer = vec![0; BUFFER_SIZE];
         loop {
             let read = from_client.read(&mut buffer).await?;
             let bytes = &buffer[..read];
             if bytes.is_empty() {
                 return Ok::<(), io::Error>(());
             }
-            if let Some(then) = control.note(bytes) {
-                *eating() = Some(then);
+            if let Some(after_drop) = control.record_request(bytes) {
+                *pending_drop() = Some(after_drop);
             }
-            let _ = held.wait_for(|mode| !mode.held).await;
-            if held.borrow().swallowed < number && to_server.write_all(bytes).await.is_err() {
-                // A server that has closed the connection may have sent the reason. Pass it on to the client.
+            let _ = mode_watch.wait_for(|mode| !mode.held).await;
+            if mode_watch.borrow().blackholed < number && to_server.write_all(bytes).await.is_err() {
+                // A failed write means that the server has closed the connection, possibly after sending an
+                // error message. Returning now would cancel the `replies` loop before it has forwarded that
+                // message to the client.
                 return pending().await;
             }
         }
     };
     let replies = async {
-        let mut held = control.mode.subscribe();
-        let mut buffer = vec![0; CHUNK];
+        let mut mode_watch = control.mode.subscribe();
+        let mut buffer = vec![0; BUFFER_SIZE];
         let mut login_delay = control.mode.borrow().login_delay;
         loop {
             let read = from_server.read(&mut buffer).await?;
@@ -284,17 +296,17 @@ async fn pass(client: TcpStream, number: usize, control: &Control) -> io::Result
             if bytes.is_empty() {
                 return Ok::<(), io::Error>(());
             }
-            let eaten = eating().take();
-            if let Some(then) = eaten {
-                control.seen().eaten += 1;
-                if then == Then::Cut {
+            let action = pending_drop().take();
+            if let Some(after_drop) = action {
+                control.traffic().dropped_replies += 1;
+                if after_drop == AfterDrop::Cut {
                     return Ok(());
                 }
                 continue;
             }
             let delay = control.mode.borrow().reply_delay + mem::take(&mut login_delay);
             tokio::time::sleep(delay).await;
-            let _ = held.wait_for(|mode| !mode.held).await;
+            let _ = mode_watch.wait_for(|mode| !mode.held).await;
             to_client.write_all(bytes).await?;
         }
     };
@@ -304,4 +316,4 @@ async fn pass(client: TcpStream, number: usize, control: &Control) -> io::Result
     }
 }
 
-const CHUNK: usize = 64 * 1024;
+const BUFFER_SIZE: usize = 64 * 1024;

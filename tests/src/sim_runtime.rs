@@ -1,5 +1,9 @@
-//! A deterministic runtime: one thread, a clock that jumps from timer to timer, and an order drawn from a
-//! seed.
+//! A deterministic async runtime with simulated time, which makes tests fast and their failures repeatable.
+//!
+//! All tasks run on one thread, in an order chosen by a seeded random number generator. When no task is
+//! ready, time jumps to the next timer. Tasks belong to simulated processes, which a test can pause or kill
+//! and whose clocks can drift. "True time" is the simulation's reference time, as opposed to what a process's
+//! own clock shows.
 
 use std::{
     collections::VecDeque,
@@ -24,25 +28,25 @@ mod clock;
 mod process;
 mod timer;
 
-/// A run of the simulation. Two runs with the same seed and the same program take the same steps.
+/// A simulation. Running the same program with the same seed always polls the same tasks in the same order.
 ///
-/// Time stands still while a task can run, and jumps to the next timer when none can. When several tasks can
-/// run, the seed decides which is next.
+/// Time does not advance while any task is ready, and jumps to the next timer when no task is. When several
+/// tasks are ready, the seed decides which runs next.
 ///
-/// Tasks belong to processes. Each process has a clock of its own, and can be stopped and killed.
+/// Every task belongs to a simulated process. Each process has its own clock, and can be stopped or killed.
 pub struct Sim {
     runtime: SimRuntime,
     seed: u64,
 }
 
-/// The runtime of one process of a [`Sim`]. Cheap to clone.
+/// A handle that spawns tasks and reads the clock for one process of a [`Sim`]. It is cheap to clone.
 #[derive(Clone)]
 pub struct SimRuntime {
     shared: Arc<Shared>,
     process: usize,
 }
 
-/// A process of a [`Sim`].
+/// The identifier of a simulated process in a [`Sim`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessId(usize);
 
@@ -54,7 +58,8 @@ struct Shared {
 struct State {
     elapsed: Duration,
     rng: ChaCha20Rng,
-    /// By number, [`MAIN`] first. `None` for one that has ended, or runs now.
+    /// All tasks, indexed by task number. An entry is `None` if its task has finished or is being polled. The
+    /// entry for [`MAIN_TASK`] is always `None`, because `Sim::run` owns that future.
     tasks: Vec<Option<Task>>,
     processes: Vec<Process>,
     ready: VecDeque<usize>,
@@ -69,7 +74,7 @@ struct Task {
 }
 
 impl Sim {
-    /// A run that draws all choices from `seed`.
+    /// Creates a simulation in which `seed` determines every random choice.
     #[must_use]
     #[allow(clippy::disallowed_methods)]
     pub fn new(seed: u64) -> Self {
@@ -82,61 +87,65 @@ impl Sim {
             timers: Timers::default(),
             polls: 0,
         };
-        // The start of the clock does not matter: only differences are used.
+        // Reading the real clock does not break determinism, because only differences between instants are
+        // used.
         let shared = Shared { origin: Instant::now(), state: Mutex::new(state) };
         Self { runtime: SimRuntime { shared: Arc::new(shared), process: MAIN_PROCESS }, seed }
     }
 
-    /// The runtime of the main process, which `run` runs in. Its clock shows the true time.
+    /// Returns the runtime of the main process, in which [`Sim::run`] polls its future. This process's clock
+    /// shows the true time.
     #[must_use]
     pub fn runtime(&self) -> SimRuntime {
         self.runtime.clone()
     }
 
-    /// The runtime of a new process, whose clock runs `faster` millionths faster than the true time.
+    /// Creates a process and returns its runtime. The process's clock runs `drift_ppm` parts per million
+    /// faster than true time, or slower if `drift_ppm` is negative.
     #[must_use]
-    pub fn process(&self, faster: i32) -> SimRuntime {
+    pub fn process(&self, drift_ppm: i32) -> SimRuntime {
         let mut state = self.runtime.state();
-        state.processes.push(Process { clock: Clock::new(faster), ..Process::default() });
+        state.processes.push(Process { clock: Clock::new(drift_ppm), ..Process::default() });
         SimRuntime { shared: self.runtime.shared.clone(), process: state.processes.len() - 1 }
     }
 
-    /// A source for one lock manager's tokens and jitter, from the seed; each call returns another one.
+    /// Returns a source of random bytes for one lock manager's lock tokens and jitter. Each call returns a
+    /// different stream, and all streams are derived from the seed.
     pub fn entropy(&self) -> impl FnMut(&mut [u8]) + Send + 'static {
         let mut rng = ChaCha20Rng::from_rng(&mut self.runtime.state().rng);
         move |bytes| rng.fill(bytes)
     }
 
-    /// Runs `main`, and every task that it spawns, until `main` is done. The remaining tasks continue in the
-    /// next run.
+    /// Runs `main` and all spawned tasks until `main` completes. Unfinished tasks continue in the next call.
     ///
     /// # Panics
     ///
-    /// When nothing can ever run again (a hang), or when there are more steps than any test needs (a busy
-    /// loop).
+    /// Panics if `main` hangs, meaning that no task is ready and no timer is set. Also panics if the
+    /// simulation takes more steps than any test should need, which indicates a busy loop.
     pub fn run<T>(&self, main: impl Future<Output = T>) -> T {
         self.run_watched(main, |_| ())
     }
 
-    /// As [`Sim::run`], and calls `watch` after every step, with the process whose step it was.
+    /// Runs `main` like [`Sim::run`], and calls `watch` after each poll with the process whose task was
+    /// polled.
     ///
     /// # Panics
     ///
-    /// As [`Sim::run`].
+    /// Panics on a hang or a busy loop, like [`Sim::run`].
     pub fn run_watched<T>(&self, main: impl Future<Output = T>, mut watch: impl FnMut(ProcessId)) -> T {
         let mut main = pin!(main);
-        let waker = self.runtime.waker(MAIN);
-        self.runtime.state().ready.push_back(MAIN);
+        let waker = self.runtime.waker(MAIN_TASK);
+        self.runtime.state().ready.push_back(MAIN_TASK);
         loop {
             let Some((number, task)) = self.runtime.next_ready() else {
                 assert!(
                     self.runtime.advance(),
-                    "nothing can run any more, but the test waits: seed {}",
+                    "nothing can run any more, but the main future has not completed: seed {}",
                     self.seed
                 );
                 continue;
             };
-            if number == MAIN {
+            if number == MAIN_TASK {
                 if let Poll::Ready(output) = main.as_mut().poll(&mut Context::from_waker(&waker)) {
                     return output;
                 }
@@ -151,8 +160,10 @@ impl Sim {
 }
 
 impl Drop for Sim {
-    /// Tasks own the runtime, and the runtime owns the tasks, so they are dropped here: without the lock, and
-    /// until none is left, because a task that is dropped may spawn others.
+    /// Drops all tasks to break the reference cycle between the tasks and the runtime.
+    ///
+    /// A task's destructor may use the runtime, so the tasks are dropped after the state mutex is unlocked. A
+    /// destructor may also spawn new tasks, so the loop repeats until no task is left.
     fn drop(&mut self) {
         loop {
             let tasks = std::mem::take(&mut self.runtime.state().tasks);
@@ -170,31 +181,32 @@ impl fmt::Debug for Sim {
 }
 
 impl SimRuntime {
-    /// Which process it is.
+    /// Returns the ID of the process that this runtime belongs to.
     #[must_use]
     pub fn process_id(&self) -> ProcessId {
         ProcessId(self.process)
     }
 
-    /// True time since the start of the run.
+    /// Returns the true time that has passed since the simulation started, ignoring this process's clock.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.state().elapsed
     }
 
-    /// How many background tasks there are.
+    /// Returns the number of unfinished spawned tasks in all processes.
     #[must_use]
     pub fn tasks(&self) -> usize {
         self.state().tasks.iter().flatten().count()
     }
 
-    /// How many timers are set.
+    /// Returns the number of pending timers in all processes.
     #[must_use]
     pub fn timers(&self) -> usize {
         self.state().timers.count()
     }
 
-    /// Advances the clock without running anything, as if the whole process had been stopped.
+    /// Advances the true time by `duration` without running any task, as if the whole program had been
+    /// paused.
     pub fn stall(&self, duration: Duration) {
         self.state().elapsed += duration;
     }
@@ -207,17 +219,24 @@ impl SimRuntime {
         Waker::from(Arc::new(TaskWaker { runtime: self.clone(), task }))
     }
 
-    /// Takes out a task that can run. `None` beside its number: it is [`MAIN`], or has ended.
+    /// Picks a ready task at random, removes it from `tasks`, and returns its number and the task. The task
+    /// is `None` if the number is [`MAIN_TASK`] or belongs to a finished task.
+    ///
+    /// A task whose process is paused is parked instead of being returned. Returns `None` if no task can run.
     fn next_ready(&self) -> Option<(usize, Option<Task>)> {
         let mut state = self.state();
         state.polls += 1;
-        assert!(state.polls < MAX_POLLS, "{MAX_POLLS} steps: something spins at {:?}", state.elapsed);
+        assert!(
+            state.polls < MAX_POLLS,
+            "probable busy loop: {MAX_POLLS} steps taken by {:?}",
+            state.elapsed
+        );
         while !state.ready.is_empty() {
             let choices = state.ready.len();
             let choice = state.rng.random_range(0..choices);
             let number = state.ready.remove(choice)?;
             match &state.tasks[number] {
-                Some(Task { process, .. }) if state.processes[*process].stands() => {
+                Some(Task { process, .. }) if state.processes[*process].is_paused() => {
                     let process = *process;
                     state.processes[process].parked.push(number);
                 }
@@ -227,10 +246,12 @@ impl SimRuntime {
         None
     }
 
-    /// Polls without the lock: the task uses the runtime.
+    /// Polls `task` once, and puts it back into `tasks` if it is still pending. The state mutex must be
+    /// unlocked during the poll, because the task calls into the runtime.
     fn poll_task(&self, number: usize, mut task: Task) {
         if task.future.as_mut().poll(&mut Context::from_waker(&task.waker)).is_pending() {
-            // The task may have killed its own process.
+            // The task may have killed its own process during the poll, in which case it must not be put
+            // back.
             let mut state = self.state();
             if !state.processes[task.process].killed {
                 state.tasks[number] = Some(task);
@@ -238,7 +259,7 @@ impl SimRuntime {
         }
     }
 
-    /// Jumps to the next timer. Returns whether there was one.
+    /// Advances the true time to the earliest timer and wakes its task. Returns `false` if no timer is set.
     fn advance(&self) -> bool {
         let waker = {
             let mut state = self.state();
@@ -296,11 +317,11 @@ impl Runtime for SimRuntime {
         let future = if delay.is_zero() {
             task
         } else {
-            // By the clock that shows the true time.
-            let starts =
+            // The delay is in true time, so measure it on the main process's clock, which does not drift.
+            let start_timer =
                 Timer::new(SimRuntime { process: MAIN_PROCESS, ..self.clone() }, state.elapsed + delay);
             Box::pin(async move {
-                starts.await;
+                start_timer.await;
                 task.await;
             })
         };
@@ -316,14 +337,15 @@ impl fmt::Debug for SimRuntime {
     }
 }
 
-/// Polls a future exactly once, and returns the result. For tests that drop a future after a number of polls.
+/// Polls `future` exactly once and returns the result. Tests use this to cancel a future after a chosen
+/// number of polls.
 pub async fn poll_once<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
     poll_fn(|cx| Poll::Ready(pin!(&mut *future).poll(cx))).await
 }
 
-/// The number of the task that `run` polls itself.
-const MAIN: usize = 0;
-/// What a true wall clock shows at the start.
+/// The task number reserved for the future that is passed to `Sim::run`.
+const MAIN_TASK: usize = 0;
+/// The Unix time that a wall clock without skew shows when the simulation starts.
 const WALL_CLOCK_START: Duration = Duration::from_secs(1_700_000_000);
 const MAIN_PROCESS: usize = 0;
 const MAX_POLLS: u64 = 5_000_000;
@@ -332,43 +354,43 @@ const MAX_POLLS: u64 = 5_000_000;
 mod tests {
     use super::*;
 
-    /// Three tasks that sleep and record when they wake.
-    fn diary(seed: u64) -> Vec<(u64, Duration)> {
+    /// Runs three tasks that repeatedly sleep for one second, and returns which task woke up when, in order.
+    fn wake_log(seed: u64) -> Vec<(u64, Duration)> {
         let sim = Sim::new(seed);
         let runtime = sim.runtime();
-        let diary = Arc::new(Mutex::new(Vec::new()));
+        let wake_log = Arc::new(Mutex::new(Vec::new()));
         sim.run(async {
             for task in 0..3 {
-                let (sleeper, diary) = (runtime.clone(), diary.clone());
+                let (sleeper, wake_log) = (runtime.clone(), wake_log.clone());
                 runtime.spawn(Box::pin(async move {
                     for _ in 0..5 {
                         sleeper.sleep(Duration::from_secs(1)).await;
-                        diary.lock().unwrap().push((task, sleeper.elapsed()));
+                        wake_log.lock().unwrap().push((task, sleeper.elapsed()));
                     }
                 }));
             }
             runtime.sleep(Duration::from_secs(60)).await;
         });
         assert_eq!((runtime.tasks(), runtime.timers()), (0, 0));
-        std::mem::take(&mut *diary.lock().unwrap())
+        std::mem::take(&mut *wake_log.lock().unwrap())
     }
 
     #[test]
-    fn a_seed_replays_a_run_and_another_seed_does_not() {
-        assert_eq!(diary(7), diary(7));
-        let other_orders = (0..20).filter(|seed| diary(*seed) != diary(7)).count();
+    fn seed_determines_the_order_in_which_tasks_run() {
+        assert_eq!(wake_log(7), wake_log(7));
+        let other_orders = (0..20).filter(|seed| wake_log(*seed) != wake_log(7)).count();
         assert!(other_orders > 10, "{other_orders}");
-        assert!(diary(7).iter().all(|(_, at)| at.subsec_nanos() == 0));
+        assert!(wake_log(7).iter().all(|(_, at)| at.subsec_nanos() == 0));
     }
 
     #[test]
     #[should_panic(expected = "nothing can run any more")]
-    fn a_hang_is_found() {
+    fn simulation_panics_when_the_main_future_hangs() {
         Sim::new(1).run(std::future::pending::<()>());
     }
 
     #[test]
-    fn a_dropped_timer_is_gone() {
+    fn dropping_a_sleep_cancels_its_timer() {
         let sim = Sim::new(1);
         let runtime = sim.runtime();
         sim.run(async {

@@ -1,6 +1,9 @@
-//! A whole fleet in one thread: clients that run the unchanged library, nodes, and a network in between. One
-//! seed decides everything. The runs have every fault that a lock has to survive, and checks after every
-//! step.
+//! Simulates a whole deployment in one thread: clients that run the unmodified library, in-memory nodes, and
+//! the network between them. One seed determines every random choice, so any run can be replayed exactly.
+//!
+//! A run injects faults while the clients acquire and release locks, and checks mutual exclusion and the
+//! other guarantees after every step of the scheduler. When the faults have ended, the run checks that all
+//! clients finish and leave no keys, tasks or timers behind.
 
 use std::{
     num::NonZeroU64,
@@ -14,14 +17,14 @@ use redlock_core::{Lock, LockParts, MemoryBackend, Redlock, Resources, Runtime};
 
 use self::{
     checks::{Checks, Rules},
-    clients::{Client, MAX_TTL, NAMES},
-    faults::Dice,
-    fencing::{Plan, Restart, Tokens},
+    clients::{ALL_KEYS, Client, MAX_TTL},
+    faults::FaultRngs,
+    fencing::{FencingPlan, Restart, TokenHistory},
     network::Network,
 };
 pub use self::{
     contention::{Contention, contend},
-    faults::{Fault, Faults, Struck},
+    faults::{Fault, FaultCounts, Faults},
     fencing::Fencing,
     regions::{Outage, Regions},
     summary::{Outcome, Summary, Violation},
@@ -41,49 +44,51 @@ mod regions;
 mod summary;
 mod timeline;
 
-/// One run, which the seed and the faults determine.
+/// The settings of one simulation run. The same settings always produce the same events.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// The source of all choices.
+    /// The seed for all random choices.
     pub seed: u64,
-    /// The faults that may happen. Each run picks some of them.
+    /// The faults that may occur. The seed selects a random subset of them for this run.
     pub faults: Faults,
-    /// Which runs have locks with fencing tokens.
+    /// Whether the clients request fencing tokens.
     pub fencing: Fencing,
-    /// Whether the clients have a guard against nodes that restart without their data.
+    /// Whether the clients enable the restart guard, which protects against nodes that restart without their
+    /// data.
     pub guard: bool,
-    /// Where the events are recorded.
+    /// The timeline that records the events of the run.
     pub timeline: Timeline,
 }
 
 impl Run {
-    /// A run that does not record its events.
+    /// Creates a run that has no restart guard and does not record its events.
     #[must_use]
     pub fn new(seed: u64, faults: Faults) -> Self {
         Self { seed, faults, guard: false, fencing: Fencing::default(), timeline: Timeline::default() }
     }
 
-    /// The same run with the guard.
+    /// Enables the restart guard.
     #[must_use]
     pub fn guarded(self) -> Self {
         Self { guard: true, ..self }
     }
 
-    /// Runs it to its end.
+    /// Runs the simulation to completion and returns its statistics.
     ///
     /// # Errors
     ///
-    /// The first check that failed.
+    /// Returns the first check that failed. A panic inside the simulation counts as a failed check.
     pub fn run(&self) -> Result<Summary, Violation> {
-        // Every seed also checks a simultaneous start, which needs a network without faults.
+        // Every seed also tests that exactly one of several simultaneous calls succeeds. That test needs a
+        // network without faults, so it runs in a separate simulation.
         let started = Regions::random(self.seed).start_together(self.seed);
         started.map_err(|what| Violation { seed: self.seed, at: Duration::ZERO, what })?;
 
         let sim = Sim::new(self.seed);
         let world = World::new(&sim, self);
         let finished = catch_unwind(AssertUnwindSafe(|| {
-            sim.run_watched(world.clone().live(&sim, self.seed), |process| {
-                if let Err(what) = world.look_after(process) {
+            sim.run_watched(world.clone().run_scenario(&sim, self.seed), |process| {
+                if let Err(what) = world.check_after_step(process) {
                     panic!("{what}");
                 }
             });
@@ -100,97 +105,107 @@ impl Run {
     }
 }
 
+/// Everything that the tasks of one run share: the simulated machines, the settings and the checks.
 struct World {
     runtime: SimRuntime,
     network: Network,
-    /// Each node with the process whose clock it uses.
+    /// Each node's backend, and the process that provides the node's clock.
     nodes: Vec<(MemoryBackend, SimRuntime)>,
+    /// The process of each client.
     processes: Vec<SimRuntime>,
     faults: Faults,
     guard: bool,
-    /// The longest TTL, which is minutes in a few runs.
+    /// The longest TTL that a client requests. One run in 25 uses a TTL of minutes, so that waiting calls
+    /// reach long retry delays.
     max_ttl: Duration,
     rules: Rules,
-    /// Of runs whose locks have fencing tokens.
-    fencing: Option<Plan>,
-    /// Whether the locks have notes.
+    /// The settings for fencing tokens, or `None` if this run does not use them.
+    fencing: Option<FencingPlan>,
+    /// Whether clients attach a note to each lock.
     notes: bool,
-    /// Whether there are readers and permits, too.
+    /// Whether clients also use shared locks, `lock_any` and a semaphore.
     sharing: bool,
     timeline: Timeline,
     state: Mutex<State>,
     checks: Mutex<Checks>,
-    tokens: Mutex<Tokens>,
+    tokens: Mutex<TokenHistory>,
 }
 
+/// The part of the [`World`] that changes during a run.
 struct State {
-    calm: bool,
-    /// How many tasks of the nemesis still run.
-    nemeses: usize,
-    /// Nodes that are down until the keys that they lost would have expired.
-    forgetting: Vec<bool>,
-    /// How many tasks of each client still run.
-    running: Vec<usize>,
-    /// When each client was last resumed after a stop.
-    resumed: Vec<Duration>,
-    offer: Option<LockParts>,
-    /// How many nodes may still lose their counters, whatever the clocks show.
-    counter_losses: usize,
-    /// Locks that their owners have lost sight of: never used again, and not dropped.
+    /// Whether the phase with faults is over. Clients start no new operations after that.
+    faults_ended: bool,
+    /// The number of fault-injecting tasks that are still running.
+    nemesis_tasks: usize,
+    /// For each node, whether the node has lost its data and must stay down until the lost keys would have
+    /// expired.
+    down_until_expiry: Vec<bool>,
+    /// For each client, the number of its tasks that are still running.
+    running_tasks: Vec<usize>,
+    /// For each client, the time at which its process last resumed after a pause.
+    resumed_at: Vec<Duration>,
+    /// A lock that a client has given up with `into_parts`, for any client to take over.
+    pending_transfer: Option<LockParts>,
+    /// The number of further times that a node may lose its fencing counters. The fence quorum tolerates this
+    /// many losses even if the wall clocks are wrong.
+    counter_losses_left: usize,
+    /// Locks that their owners have leaked. They are never used again, and are dropped only at the end of the
+    /// run.
     leaked: Vec<Lock>,
-    outcomes: [u64; Outcome::NUMBER],
-    course: Vec<Vec<Outcome>>,
+    outcomes: [u64; Outcome::COUNT],
+    outcomes_by_client: Vec<Vec<Outcome>>,
 }
 
 impl World {
     fn new(sim: &Sim, run: &Run) -> Arc<Self> {
-        let mut dice = Dice::new(run.seed);
-        let faults = dice.mixture(run.faults);
+        let mut rngs = FaultRngs::new(run.seed);
+        let faults = rngs.pick_faults(run.faults);
         let mut rng = ChaCha8Rng::seed_from_u64(!run.seed);
         let clients = rng.random_range(2..=4);
-        let number = if rng.random_bool(0.5) { 3 } else { 5 };
+        let node_count = if rng.random_bool(0.5) { 3 } else { 5 };
         let mut process = || {
-            let faster = rng.random_range(-FASTEST..=FASTEST);
-            sim.process(if faults.has(Fault::Drift) { faster } else { 0 })
+            let drift_ppm = rng.random_range(-MAX_DRIFT_PPM..=MAX_DRIFT_PPM);
+            sim.process(if faults.has(Fault::Drift) { drift_ppm } else { 0 })
         };
         let processes: Vec<SimRuntime> = (0..clients).map(|_| process()).collect();
-        let nodes: Vec<_> = (0..number)
+        let nodes: Vec<_> = (0..node_count)
             .map(|_| process())
             .map(|process| (MemoryBackend::new(process.clone()), process))
             .collect();
         let runtime = sim.runtime();
         let all = || processes.iter().chain(nodes.iter().map(|(_, process)| process));
-        let broken = if run.guard { faults.breaks_guarded() } else { faults.breaks() };
-        let fencing = Plan::draw(run.fencing, run.guard, run.seed, number, faults, all());
+        let assumptions_broken = if run.guard { faults.breaks_guarded_lock() } else { faults.breaks_lock() };
+        let fencing = FencingPlan::random(run.fencing, run.guard, run.seed, node_count, faults, all());
         let backends = nodes.iter().map(|(node, _)| node.clone()).collect();
         let network = Network::new(sim.process(0), run.seed, backends, faults, run.timeline.clone());
         // In a third of the runs, the nodes are at unequal distances from each client.
         if run.seed % 3 == 2 {
-            for (client, node) in (0..clients).flat_map(|client| (0..number).map(move |node| (client, node)))
+            for (client, node) in
+                (0..clients).flat_map(|client| (0..node_count).map(move |node| (client, node)))
             {
-                network.set_distance(client, node, rng.random_range(Duration::ZERO..FARTHEST));
+                network.set_distance(client, node, rng.random_range(Duration::ZERO..MAX_DISTANCE));
             }
         }
         if faults.has(Fault::Drift) {
-            network.strike(Fault::Drift);
+            network.count_fault(Fault::Drift);
         }
         let slow = faults.has(Fault::SlowTasks);
         if slow {
-            network.strike(Fault::SlowTasks);
-            processes.iter().for_each(|process| process.delay_spawned(SLOW));
+            network.count_fault(Fault::SlowTasks);
+            processes.iter().for_each(|process| process.delay_spawned(MAX_SPAWN_DELAY));
         }
-        let notice = INSTANTLY + if slow { 2 * SLOW } else { Duration::ZERO };
+        let notice_loss_within = NOTICE_LOSS_WITHIN + if slow { 2 * MAX_SPAWN_DELAY } else { Duration::ZERO };
         let state = State {
-            calm: false,
-            nemeses: 0,
-            forgetting: vec![false; nodes.len()],
-            running: (0..clients).map(|_| rng.random_range(1..=MOST_TASKS)).collect(),
-            resumed: vec![Duration::ZERO; clients],
-            offer: None,
-            counter_losses: fencing.map_or(0, |plan| plan.survives(number)),
+            faults_ended: false,
+            nemesis_tasks: 0,
+            down_until_expiry: vec![false; nodes.len()],
+            running_tasks: (0..clients).map(|_| rng.random_range(1..=MAX_TASKS)).collect(),
+            resumed_at: vec![Duration::ZERO; clients],
+            pending_transfer: None,
+            counter_losses_left: fencing.map_or(0, |plan| plan.tolerated_counter_losses(node_count)),
             leaked: Vec::new(),
-            outcomes: [0; Outcome::NUMBER],
-            course: vec![Vec::new(); clients],
+            outcomes: [0; Outcome::COUNT],
+            outcomes_by_client: vec![Vec::new(); clients],
         };
         Arc::new(Self {
             runtime,
@@ -199,7 +214,11 @@ impl World {
             nodes,
             processes,
             faults,
-            rules: Rules { broken, guarded: run.guard && faults.breaks(), notice },
+            rules: Rules {
+                assumptions_broken,
+                relies_on_guard: run.guard && faults.breaks_lock(),
+                notice_loss_within,
+            },
             guard: run.guard,
             max_ttl: if run.seed % 25 == 24 { LONG_TTL } else { MAX_TTL },
             fencing,
@@ -211,13 +230,15 @@ impl World {
         })
     }
 
-    async fn live(self: Arc<Self>, sim: &Sim, seed: u64) {
+    /// Starts the clients and the faults, waits for the clients to finish, and checks that nothing is left
+    /// behind. Panics if a check fails.
+    async fn run_scenario(self: Arc<Self>, sim: &Sim, seed: u64) {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut managers = Vec::new();
         for (number, process) in self.processes.iter().enumerate() {
             let redlock =
                 self.manager(sim, process, number, Duration::from_millis(rng.random_range(20..250)));
-            let tasks = self.state().running[number];
+            let tasks = self.state().running_tasks[number];
             for _ in 0..tasks {
                 let client = Client {
                     world: self.clone(),
@@ -225,79 +246,80 @@ impl World {
                     process: process.clone(),
                     redlock: redlock.clone(),
                     rng: ChaCha8Rng::from_rng(&mut rng),
-                    cancel: ChaCha8Rng::from_rng(&mut rng),
+                    cancel_rng: ChaCha8Rng::from_rng(&mut rng),
                 };
                 process.spawn(Box::pin(client.run()));
             }
             managers.push(redlock);
         }
         nemesis::begin(&self, seed);
-        let stormy = self.runtime.elapsed() + STORM;
-        while !self.all_done() && self.runtime.elapsed() < stormy {
-            self.runtime.sleep(STEP).await;
+        let faults_end = self.runtime.elapsed() + FAULT_PHASE;
+        while !self.all_done() && self.runtime.elapsed() < faults_end {
+            self.runtime.sleep(POLL_INTERVAL).await;
         }
-        self.state().calm = true;
-        self.network.calm();
-        while self.state().nemeses > 0 {
-            self.runtime.sleep(STEP).await;
+        self.state().faults_ended = true;
+        self.network.end_faults();
+        while self.state().nemesis_tasks > 0 {
+            self.runtime.sleep(POLL_INTERVAL).await;
         }
-        let (patience, aftermath) = (PATIENCE * self.max_ttl, AFTERMATH + self.max_ttl);
-        let bound = self.runtime.elapsed() + patience;
+        let (time_limit, drain_time) = (FINISH_WITHIN_TTLS * self.max_ttl, DRAIN_TIME + self.max_ttl);
+        let deadline = self.runtime.elapsed() + time_limit;
         while !self.all_done() {
-            assert!(self.runtime.elapsed() < bound, "a client waits {patience:?} after the last fault");
-            self.runtime.sleep(STEP).await;
+            assert!(self.runtime.elapsed() < deadline, "a client waits {time_limit:?} after the last fault");
+            self.runtime.sleep(POLL_INTERVAL).await;
         }
-        self.checks().last_look().unwrap_or_else(|what| panic!("{what}"));
-        self.runtime.sleep(PROMPTLY).await;
-        if !self.faults.breaks() {
+        self.checks().check_none_revived().unwrap_or_else(|what| panic!("{what}"));
+        self.runtime.sleep(RELEASE_GRACE).await;
+        if !self.faults.breaks_lock() {
             self.assert_no_leftovers();
         }
-        // Messages under way arrive, and keys that no client releases expire.
-        self.runtime.sleep(aftermath).await;
+        // Wait until all messages in flight have arrived and all unreleased keys have expired.
+        self.runtime.sleep(drain_time).await;
         for (number, (node, _)) in self.nodes.iter().enumerate() {
-            for name in NAMES {
+            for name in ALL_KEYS {
                 let left = node.ttl(name);
                 assert!(
                     left.is_none(),
-                    "{aftermath:?} after the last client, node {number} has {name:?} for {left:?}"
+                    "{drain_time:?} after the last client, node {number} has {name:?} for {left:?}"
                 );
                 assert_eq!(node.note(name), None, "node {number} has a note of {name:?} without a lock");
             }
         }
-        self.checks().all_over();
+        self.checks().end_all_holds();
         let leaked = std::mem::take(&mut self.state().leaked);
         drop(leaked);
-        self.runtime.sleep(PROMPTLY).await;
+        self.runtime.sleep(RELEASE_GRACE).await;
         for (client, manager) in managers.iter().enumerate() {
-            let shown = format!("{manager:?}");
-            let queue = shown.split_once("waiters: ").map_or("", |(_, rest)| rest);
-            assert!(queue.starts_with(NOBODY_QUEUES), "client {client} is done, but queues: {queue:.60}");
+            let debug_output = format!("{manager:?}");
+            let queue = debug_output.split_once("waiters: ").map_or("", |(_, rest)| rest);
+            assert!(queue.starts_with(EMPTY_QUEUE_DEBUG), "client {client} is done, but queues: {queue:.60}");
         }
         let last = self.manager(sim, &sim.process(0), self.processes.len(), Duration::from_secs(1));
-        let locked = last.try_lock(NAMES, Duration::from_secs(5)).await;
+        let locked = last.try_lock(ALL_KEYS, Duration::from_secs(5)).await;
         let lock = locked.unwrap_or_else(|error| panic!("healthy nodes do not grant a lock: {error}"));
         lock.unlock().await.unwrap_or_else(|error| panic!("healthy nodes do not release a lock: {error}"));
         self.network.close();
-        self.runtime.sleep(aftermath).await;
+        self.runtime.sleep(drain_time).await;
         let left = (self.runtime.tasks(), self.runtime.timers());
         assert_eq!(left, (0, 0), "tasks and timers are left");
-        let (requests, most) = (self.network.requests(), self.most_requests());
-        assert!(requests <= most, "{requests} requests; at most {most} are needed");
+        let (requests, limit) = (self.network.requests(), self.max_requests());
+        assert!(requests <= limit, "{requests} requests; at most {limit} are needed");
     }
 
-    /// Checks that clients that are done have removed their keys wherever a release gets through.
+    /// Checks that the finished clients have released their keys on every node that they could reach.
     fn assert_no_leftovers(&self) {
         for (number, (node, _)) in self.nodes.iter().enumerate() {
-            for name in NAMES {
+            for name in ALL_KEYS {
                 let Some(token) = node.get(name) else { continue };
                 let now = self.runtime.elapsed();
-                let owner =
-                    self.network.ledger(|ledger| ledger.owner_of_leftover(now, PROMPTLY, &token, number));
+                let owner = self
+                    .network
+                    .ledger(|ledger| ledger.owner_of_leftover(now, RELEASE_GRACE, &token, number));
                 let Some(client) = owner.filter(|client| !self.processes[*client].is_killed()) else {
                     continue;
                 };
                 panic!(
-                    "{PROMPTLY:?} after all clients are done, node {number} has {name:?} of client {client} for {:?}",
+                    "{RELEASE_GRACE:?} after all clients are done, node {number} has {name:?} of client {client} for {:?}",
                     node.ttl(name)
                 );
             }
@@ -320,23 +342,31 @@ impl World {
         builder.build().unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Far more than any client needs, and far less than a busy loop would send.
-    fn most_requests(&self) -> u64 {
+    /// Returns the limit on the number of requests in this run, which detects busy loops. The limit is far
+    /// above what correct clients need, and far below what a busy loop would send.
+    fn max_requests(&self) -> u64 {
         let seconds = self.runtime.elapsed().as_secs();
         let rate = 100 * (self.processes.len() as u64 + 1) * self.nodes.len() as u64;
-        rate * seconds.min((PATIENCE * self.max_ttl).as_secs())
+        rate * seconds.min((FINISH_WITHIN_TTLS * self.max_ttl).as_secs())
     }
 
-    /// Checks the state after a step of this process.
-    fn look_after(&self, process: ProcessId) -> Result<(), String> {
-        // Messages under way change nothing until they arrive, and clients change nodes by messages only.
-        let reached = self.network.has_reached_a_node();
+    /// Checks the guarantees after the scheduler has run one step of `process`.
+    fn check_after_step(&self, process: ProcessId) -> Result<(), String> {
+        // Avoid needless checks. A step of the network changes nothing unless a request reached a node. A
+        // step of a client cannot change any keys, because its requests must cross the network first.
+        let reached = self.network.take_reached_node();
         if process == self.network.process() && !reached {
             return Ok(());
         }
-        let changed = reached || !self.processes.iter().any(|client| client.process_id() == process);
+        let keys_changed = reached || !self.processes.iter().any(|client| client.process_id() == process);
         let state = self.state();
-        self.checks().look(self.runtime.elapsed(), self.rules, &state.resumed, &self.nodes, changed)
+        self.checks().check_all(
+            self.runtime.elapsed(),
+            self.rules,
+            &state.resumed_at,
+            &self.nodes,
+            keys_changed,
+        )
     }
 
     fn summary(&self) -> Summary {
@@ -344,84 +374,98 @@ impl World {
         let tokens = self.tokens.lock().unwrap_or_else(PoisonError::into_inner);
         Summary {
             outcomes: state.outcomes,
-            course: state.course.clone(),
-            struck: self.network.struck(),
+            outcomes_by_client: state.outcomes_by_client.clone(),
+            injected: self.network.injected(),
             overlaps: self.checks().overlaps,
             requests: self.network.requests(),
-            trips: tokens.trips,
-            disorders: tokens.disorders,
+            round_trips: tokens.round_trips,
+            misordered_tokens: tokens.misordered_tokens,
         }
     }
 
-    /// Records a lock with a fencing token, whose round began then, and took so many trips.
-    fn fenced(&self, resources: &Resources, fence: NonZeroU64, began: Duration, trips: Option<usize>) {
+    /// Records the fencing token of a lock that was just acquired, and checks that the token is unique and in
+    /// order.
+    ///
+    /// `began` is the start of the successful attempt or an earlier time. `round_trips` is the number of
+    /// round trips that the attempt took, if known.
+    fn record_fence(
+        &self,
+        resources: &Resources,
+        fence: NonZeroU64,
+        began: Duration,
+        round_trips: Option<usize>,
+    ) {
         let mut tokens = self.tokens.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(trips) = trips {
-            tokens.trips[trips.min(3) - 1] += 1;
+        if let Some(round_trips) = round_trips {
+            tokens.round_trips[round_trips.min(3) - 1] += 1;
         }
         let checked = tokens.add(resources, fence, began, self.runtime.elapsed());
         if let Err(what) = checked {
-            assert!(self.faults.breaks_tokens(), "{what}");
-            tokens.disorders += 1;
+            assert!(self.faults.breaks_fencing(), "{what}");
+            tokens.misordered_tokens += 1;
         }
     }
 
-    /// Whether a node that restarts without its data may have lost its counters: the promise of fencing
-    /// tokens is that they stay unique and in order then.
+    /// Decides whether a node that restarts without its data also loses its fencing counters. Returns `true`
+    /// only if the library still promises unique and ordered fencing tokens after that loss, or if the run
+    /// does not use fencing tokens.
     fn may_lose_counters(&self, restart: Restart) -> bool {
         let Some(plan) = self.fencing else { return true };
-        if plan.makes_up_for(restart) {
+        if plan.clocks_cover_counter_loss(restart) {
             return true;
         }
         let mut state = self.state();
-        let may = state.counter_losses > 0;
-        state.counter_losses -= usize::from(may);
-        may
+        let allowed = state.counter_losses_left > 0;
+        state.counter_losses_left -= usize::from(allowed);
+        allowed
     }
 
-    fn outcome(&self, client: usize, outcome: Outcome) {
+    fn record_outcome(&self, client: usize, outcome: Outcome) {
         let mut state = self.state();
         state.outcomes[outcome as usize] += 1;
-        state.course[client].push(outcome);
+        state.outcomes_by_client[client].push(outcome);
     }
 
-    /// A task of a client is done.
-    fn done(&self, client: usize) {
-        self.state().running[client] -= 1;
+    /// Records that one task of the client has finished.
+    fn task_done(&self, client: usize) {
+        self.state().running_tasks[client] -= 1;
     }
 
-    /// A client is killed.
-    fn killed(&self, client: usize) {
-        self.state().running[client] = 0;
+    /// Records that the client was killed, so that the run no longer waits for its tasks.
+    fn client_killed(&self, client: usize) {
+        self.state().running_tasks[client] = 0;
     }
 
-    /// Keeps a lock that is never used again.
+    /// Stores a lock so that it is neither used nor dropped until the end of the run.
     fn leak(&self, lock: Lock) {
         self.state().leaked.push(lock);
     }
 
     fn all_done(&self) -> bool {
-        self.state().running.iter().all(|running| *running == 0)
+        self.state().running_tasks.iter().all(|tasks| *tasks == 0)
     }
 
-    fn is_calm(&self) -> bool {
-        self.state().calm
+    fn faults_have_ended(&self) -> bool {
+        self.state().faults_ended
     }
 
-    fn offer(&self, parts: LockParts) {
+    /// Makes a lock available for another client to take over. If no client does, its keys expire.
+    fn offer_transfer(&self, parts: LockParts) {
         self.abandon(parts.token.as_str());
-        self.state().offer = Some(parts);
+        self.state().pending_transfer = Some(parts);
     }
 
-    /// Records a token whose keys are deliberately left to expire.
+    /// Exempts the keys with this lock token from the check for leftover keys, because the client
+    /// deliberately lets them expire.
     fn abandon(&self, token: &str) {
         self.network.ledger(|ledger| ledger.abandon(token));
     }
 
-    /// `again`: the message with the parts will be delivered a second time.
-    fn take_offer(&self, again: bool) -> Option<LockParts> {
+    /// Returns the lock that was last offered for transfer, if any. With `duplicate`, the offer remains
+    /// available, which simulates a message that is delivered twice.
+    fn take_transfer(&self, duplicate: bool) -> Option<LockParts> {
         let mut state = self.state();
-        if again { state.offer.clone() } else { state.offer.take() }
+        if duplicate { state.pending_transfer.clone() } else { state.pending_transfer.take() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -433,26 +477,29 @@ impl World {
     }
 }
 
-/// How many tasks a client has at most.
-const MOST_TASKS: usize = 3;
-/// What a manager shows of an empty queue.
-const NOBODY_QUEUES: &str = "Waiters { resources: 0, waiting: 0 }";
-/// Two clocks differ by less than a hundredth, which is what the default drift factor allows.
-const FASTEST: i32 = 4_500;
-/// The longest one-way distance in a run with faults. A round trip must fit into the shortest node timeout.
-const FARTHEST: Duration = Duration::from_millis(7);
-/// How late tasks start at most, with the fault that delays them.
-const SLOW: Duration = Duration::from_millis(100);
-/// How long a running client may take to notice a loss.
-const INSTANTLY: Duration = Duration::from_millis(5);
-/// How long faults are injected at most.
-const STORM: Duration = Duration::from_secs(20);
-const STEP: Duration = Duration::from_millis(50);
+/// The maximum number of tasks per client.
+const MAX_TASKS: usize = 3;
+/// The text that a lock manager's `Debug` output shows for its wait queues when they are all empty.
+const EMPTY_QUEUE_DEBUG: &str = "Waiters { resources: 0, waiting: 0 }";
+/// The most by which a clock runs fast or slow, in parts per million. The rates of any two clocks therefore
+/// differ by less than the 1% that the default drift factor allows.
+const MAX_DRIFT_PPM: i32 = 4_500;
+/// The longest one-way latency that distance adds in a run with faults. A round trip must fit into the
+/// shortest node timeout.
+const MAX_DISTANCE: Duration = Duration::from_millis(7);
+/// The longest delay before a spawned task starts under [`Fault::SlowTasks`].
+const MAX_SPAWN_DELAY: Duration = Duration::from_millis(100);
+/// The time within which a running client must notice that it has lost a lock.
+const NOTICE_LOSS_WITHIN: Duration = Duration::from_millis(5);
+/// The maximum duration of the phase in which faults are injected.
+const FAULT_PHASE: Duration = Duration::from_secs(20);
+/// How often the main task checks whether the other tasks have finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LONG_TTL: Duration = Duration::from_secs(120);
-/// How many of the longest TTLs a client may need to finish after the last fault.
-const PATIENCE: u32 = 12;
-/// How long after the last fault, or after the end of the last client, a key may stay where a release would
-/// get through: pending releases are retried once a second.
-const PROMPTLY: Duration = Duration::from_secs(2);
-/// By then all messages have arrived.
-const AFTERMATH: Duration = Duration::from_secs(55);
+/// The time within which all clients must finish after the last fault, as a multiple of the longest TTL.
+const FINISH_WITHIN_TTLS: u32 = 12;
+/// How long a key may remain on a reachable node after the last fault or after the last client has finished.
+/// Clients retry failed releases once a second, so this leaves time for a retry.
+const RELEASE_GRACE: Duration = Duration::from_secs(2);
+/// A time long enough for all messages in flight to arrive.
+const DRAIN_TIME: Duration = Duration::from_secs(55);

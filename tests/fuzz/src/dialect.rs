@@ -1,4 +1,7 @@
-//! Replies to requests of users who may or may not run scripts, in any order.
+//! Fuzzes `Dialect`, which falls back from Lua scripts to native commands if the Redis user may not run
+//! scripts. The target sends a series of acquire and release requests to a mock server that returns arbitrary
+//! replies, denials and connection errors. It then checks which commands were sent, and how their replies
+//! were interpreted.
 #![allow(deprecated, reason = "the deprecated API is the only public way to reach this code")]
 
 use std::{
@@ -17,69 +20,80 @@ use redlock_core::{
     redis::{Argument, Command, Dialect, Reply, classify},
 };
 
-/// Each request is decided by a reply to its own last command, whatever came before.
+/// Checks that each request's outcome follows from the reply to its last command, regardless of what happened
+/// to earlier requests.
 pub fn check(data: &[u8]) {
-    let Ok(scene) = Scene::arbitrary_take_rest(Unstructured::new(data)) else { return };
-    let dialect = if scene.only_scripts { Dialect::scripts() } else { Dialect::new() };
+    let Ok(scenario) = Scenario::arbitrary_take_rest(Unstructured::new(data)) else { return };
+    let dialect = if scenario.only_scripts { Dialect::scripts() } else { Dialect::new() };
     let connection = AtomicU64::new(0);
-    for turn in &scene.turns {
-        turn.reply_alone();
-        connection.fetch_add(turn.connections.into(), Ordering::Relaxed);
-        let wire = Wire { turn, token: token(), connection: &connection, sent: Mutex::default() };
-        RUNTIME.with_borrow(|runtime| runtime.block_on(turn.play(&dialect, &wire, scene.only_scripts)));
+    for request in &scenario.requests {
+        request.check_number_decoding();
+        connection.fetch_add(request.reconnections.into(), Ordering::Relaxed);
+        let server = MockServer { request, token: token(), connection: &connection, sent: Mutex::default() };
+        RUNTIME
+            .with_borrow(|runtime| runtime.block_on(request.run(&dialect, &server, scenario.only_scripts)));
     }
 }
 
 #[derive(Arbitrary, Debug)]
-struct Scene {
+struct Scenario {
     only_scripts: bool,
-    turns: Vec<Turn>,
+    requests: Vec<Request>,
 }
 
+/// One acquire or release request, and the server's replies to it.
 #[derive(Arbitrary, Debug)]
-struct Turn {
-    acquires: bool,
-    several: bool,
-    /// How many connections are made before it.
-    connections: u8,
-    /// The replies to its commands; then the node is lost.
+struct Request {
+    is_acquire: bool,
+    /// Whether the request is for two resources instead of one.
+    has_two_resources: bool,
+    /// The number of reconnections to simulate before this request.
+    reconnections: u8,
+    /// The replies to the request's commands, in order. Any further command fails with a lost connection.
     replies: Vec<Answer>,
 }
 
+/// The mock server's response to one command.
 #[derive(Arbitrary, Debug)]
 enum Answer {
     Nil,
+    /// A number from 0 to 7, which is more likely to be a valid reply than an arbitrary number.
     Small(u8),
     Number(i64),
-    Own,
+    /// The request's own lock token.
+    OwnToken,
     Text(Vec<u8>),
     Other,
-    /// The server does not let this user call the command, or does not know it.
+    /// The user is not permitted to run the command (`true`), or the server does not know it (`false`).
     Denied(bool),
-    Line(String),
-    /// The connection is lost, and another one is made.
-    Lost,
+    /// An error reply with arbitrary text.
+    ErrorLine(String),
+    /// The connection is lost, and the client reconnects.
+    ConnectionLost,
 }
 
-/// A server that replies as it is told.
-struct Wire<'a> {
-    turn: &'a Turn,
+/// A mock server that returns the replies listed in `request`, and records the commands that it receives.
+struct MockServer<'a> {
+    request: &'a Request,
     token: Token,
     connection: &'a AtomicU64,
-    /// Each command's name, whether it acquires or releases with the token, the largest number that it
-    /// accepts, and the reply.
-    sent: Mutex<Vec<Sent>>,
+    /// The commands received so far, in order.
+    sent: Mutex<Vec<SentCommand>>,
 }
 
-struct Sent {
+/// A command that the dialect sent, and the reply that it received.
+struct SentCommand {
     name: &'static str,
-    most: i64,
+    /// The largest number from 0 to 9 that is a valid reply to the command, or -1 if there is none.
+    max_valid_number: i64,
+    /// Whether the server's reply was valid for this command.
     accepted: bool,
     reply: Option<Reply>,
+    /// Whether the command contains the lock token. Commands that only probe for permissions do not.
     has_token: bool,
 }
 
-impl Wire<'_> {
+impl MockServer<'_> {
     fn send(&self, command: Command<'_>) -> Result<Reply, BackendError> {
         let arguments: Vec<_> = command.arguments().collect();
         assert_eq!((arguments.len(), command.is_empty()), (command.len(), false));
@@ -88,16 +102,16 @@ impl Wire<'_> {
         assert!(!printed.contains(self.token.as_str()), "{printed}");
         let has_token = arguments.contains(&Argument::Text(self.token.as_str()));
 
-        let mut sent = self.sent.lock().expect("nobody panicked");
+        let mut sent = self.sent.lock().expect("the mutex is not poisoned");
         let answer = self
-            .turn
+            .request
             .replies
             .get(sent.len())
-            .map_or_else(|| Err(self.lost()), |answer| self.reply(answer, &command));
+            .map_or_else(|| Err(self.lose_connection()), |answer| self.reply(answer, &command));
         let numbers = (0..=9).filter(|number| command.accepts(&Reply::Number(*number)));
-        sent.push(Sent {
+        sent.push(SentCommand {
             name: command.name(),
-            most: numbers.max().unwrap_or(-1),
+            max_valid_number: numbers.max().unwrap_or(-1),
             accepted: answer.as_ref().is_ok_and(|reply| command.accepts(reply)),
             reply: answer.as_ref().ok().cloned(),
             has_token,
@@ -110,7 +124,7 @@ impl Wire<'_> {
             Answer::Nil => Reply::Nil,
             Answer::Small(number) => Reply::Number(i64::from(number % 8)),
             Answer::Number(number) => Reply::Number(*number),
-            Answer::Own => Reply::Text(self.token.as_str().into()),
+            Answer::OwnToken => Reply::Text(self.token.as_str().into()),
             Answer::Text(text) => Reply::Text(text.clone()),
             Answer::Other => Reply::Other,
             Answer::Denied(true) => {
@@ -123,75 +137,90 @@ impl Wire<'_> {
             Answer::Denied(false) => {
                 return Err(classify(&format!("ERR unknown command '{}'", command.name())).into());
             }
-            Answer::Line(line) => return Err(classify(line).into()),
-            Answer::Lost => return Err(self.lost()),
+            Answer::ErrorLine(line) => return Err(classify(line).into()),
+            Answer::ConnectionLost => return Err(self.lose_connection()),
         })
     }
 
-    fn lost(&self) -> BackendError {
+    fn lose_connection(&self) -> BackendError {
         self.connection.fetch_add(1, Ordering::Relaxed);
         BackendError::new(BackendErrorKind::Indeterminate, "lost")
     }
 }
 
-impl Turn {
-    async fn play(&self, dialect: &Dialect, wire: &Wire<'_>, only_scripts: bool) {
-        let resources: Resources = if self.several { ["a", "b"].into() } else { "a".into() };
-        let connection = || wire.connection.load(Ordering::Relaxed);
-        let send = |command| std::future::ready(wire.send(command));
-        let outcome = if self.acquires {
-            let request = Acquire::new(&resources, &wire.token, TTL, TTL);
-            let outcome = dialect.acquire(request, connection, send).await;
+impl Request {
+    async fn run(&self, dialect: &Dialect, server: &MockServer<'_>, only_scripts: bool) {
+        let resources: Resources = if self.has_two_resources { ["a", "b"].into() } else { "a".into() };
+        let connection = || server.connection.load(Ordering::Relaxed);
+        let send = |command| std::future::ready(server.send(command));
+        let outcome = if self.is_acquire {
+            let acquire = Acquire::new(&resources, &server.token, TTL, TTL);
+            let outcome = dialect.acquire(acquire, connection, send).await;
             outcome.map(|reply| reply == AcquireReply::Granted)
         } else {
-            let request = Release::new(&resources, &wire.token, TTL);
-            let outcome = dialect.release(request, connection, send).await;
+            let release = Release::new(&resources, &server.token, TTL);
+            let outcome = dialect.release(release, connection, send).await;
             outcome.map(|reply| reply == ReleaseReply::Removed)
         };
-        let sent = wire.sent.lock().expect("nobody panicked");
-        self.judge(outcome.as_ref(), &sent, only_scripts);
+        let sent = server.sent.lock().expect("the mutex is not poisoned");
+        self.assert_outcome(outcome.as_ref(), &sent, only_scripts);
     }
 
-    fn judge(&self, outcome: Result<&bool, &BackendError>, sent: &[Sent], only_scripts: bool) {
+    /// Checks that the commands in `sent` are allowed for this request, and that `outcome` matches the last
+    /// reply.
+    fn assert_outcome(
+        &self,
+        outcome: Result<&bool, &BackendError>,
+        sent: &[SentCommand],
+        only_scripts: bool,
+    ) {
         let names: Vec<_> = sent.iter().map(|sent| sent.name).collect();
         assert!((1..=4).contains(&sent.len()), "{names:?}");
-        if only_scripts || self.several {
+        if only_scripts || self.has_two_resources {
             assert_eq!(names, ["EVAL"]);
         }
-        // Its release may be behind it already: an acquire is sent once, and the others only probe.
-        if self.acquires {
+        // An acquire must never be resent, because a release for the same lock token may already be queued,
+        // and the resent acquire would leave a key behind. Any further commands may only probe which release
+        // command the user is permitted to run.
+        if self.is_acquire {
             let times = sent.iter().filter(|sent| sent.has_token).count();
             assert!(times == 1 && sent[0].has_token && matches!(sent[0].name, "EVAL" | "SET"), "{names:?}");
             assert!(sent[1..].iter().all(|sent| matches!(sent.name, "DELIFEQ" | "DELEX")), "{names:?}");
         } else {
             assert!(sent.iter().all(|sent| sent.has_token && sent.name != "SET"), "{names:?}");
         }
-        let last = sent.last().expect("one at least");
+        let last = sent.last().expect("at least one command was sent");
         match outcome {
-            Ok(yes) => {
-                assert!(last.accepted, "{last:?} decided the request as {yes}");
-                assert!(!self.acquires || sent.len() == 1, "{names:?}");
+            Ok(succeeded) => {
+                assert!(last.accepted, "the invalid reply {last:?} produced the outcome {succeeded}");
+                assert!(!self.is_acquire || sent.len() == 1, "{names:?}");
                 let expected = match &last.reply {
-                    Some(Reply::Number(number)) => (0..=last.most).contains(number) && number % 2 == 1,
+                    Some(Reply::Number(number)) => {
+                        (0..=last.max_valid_number).contains(number) && number % 2 == 1
+                    }
                     Some(Reply::Nil) => true,
                     Some(Reply::Text(text)) => text == token().as_str().as_bytes(),
-                    _ => panic!("{last:?} decided the request"),
+                    _ => panic!("the reply {last:?} should have produced an error"),
                 };
-                assert_eq!(*yes, expected, "{last:?}");
+                assert_eq!(*succeeded, expected, "{last:?}");
             }
             Err(error) => {
                 assert!(
                     !error.message().is_empty() && !error.message().contains(char::is_control),
                     "{error:?}"
                 );
-                // A reply to an acquire that the command has decides it.
-                assert!(!(self.acquires && sent.len() == 1 && last.accepted), "{last:?} is {error:?}");
+                // An acquire that received a valid reply must not fail.
+                assert!(
+                    !(self.is_acquire && sent.len() == 1 && last.accepted),
+                    "the valid reply {last:?} produced {error:?}"
+                );
             }
         }
     }
 
-    /// What the replies mean alone.
-    fn reply_alone(&self) {
+    /// Checks how each numeric reply is decoded as a vote and as a fencing token, without involving the
+    /// dialect.
+    fn check_number_decoding(&self) {
         for answer in &self.replies {
             let Answer::Number(number) = answer else { continue };
             let reply = Reply::Number(*number);
@@ -209,9 +238,9 @@ impl Turn {
     }
 }
 
-impl std::fmt::Debug for Sent {
+impl std::fmt::Debug for SentCommand {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?} to {} (up to {})", self.reply, self.name, self.most)
+        write!(f, "{:?} to {} (up to {})", self.reply, self.name, self.max_valid_number)
     }
 }
 

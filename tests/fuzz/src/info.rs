@@ -1,64 +1,71 @@
-//! What a server says about itself.
+//! Fuzzes the parser for a server's `INFO` reply. The target passes arbitrary bytes to a `ServerProbe`, and
+//! compares the run ID, uptime, clock and role that the probe reports with the result of a simple independent
+//! parser.
 #![allow(deprecated, reason = "the deprecated API is the only public way to reach this code")]
 
 use std::time::{Duration, Instant};
 
 use redlock_core::redis::{ServerAnswer, ServerProbe};
 
-/// Two bytes are how long the question took and how long ago that was; the rest is the reply.
+/// Checks what a probe concludes from one `INFO` reply. The first byte is the round-trip time in
+/// milliseconds, the second is the age of the reply in seconds, and the rest is the reply.
 pub fn check(data: &[u8]) {
-    let Some(([took, ago], reply)) = data.split_first_chunk::<2>() else { return };
+    let Some(([rtt_ms, reply_age], reply)) = data.split_first_chunk::<2>() else { return };
     let asked = START.with(|start| *start);
-    let answered = asked + Duration::from_millis(u64::from(*took));
-    let ago = Duration::from_secs(u64::from(*ago));
+    let answered = asked + Duration::from_millis(u64::from(*rtt_ms));
+    let reply_age = Duration::from_secs(u64::from(*reply_age));
     let answer = ServerAnswer::parse(reply, asked, answered);
     assert_eq!(answer, ServerAnswer::parse(reply, asked, answered));
 
     let probe = ServerProbe::new();
-    let known = RUNTIME.with(|runtime| {
-        let ask = || std::future::ready(Ok(Some(answer.clone())));
-        runtime.block_on(probe.along_with(|| 1, ask, std::future::ready(Ok(()))))
+    let result = RUNTIME.with(|runtime| {
+        let send_probe = || std::future::ready(Ok(Some(answer.clone())));
+        runtime.block_on(probe.along_with(|| 1, send_probe, std::future::ready(Ok(()))))
     });
-    known.expect("the request's own reply");
+    result.expect("the request sent with the probe succeeds");
     let info = probe.server(1).expect("the server has answered");
-    assert_eq!(probe.server(2), None, "it is another connection");
+    assert_eq!(probe.server(2), None, "the reply must not apply to another connection");
 
     let lines = lines(reply);
-    let first = |name: &str| lines.iter().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+    let field = |name: &str| lines.iter().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     if let Some(id) = &info.id {
-        assert_eq!(first("run_id").map(str::trim), Some(&**id));
+        assert_eq!(field("run_id").map(str::trim), Some(&**id));
         assert!(id.len() == 40 && id.bytes().all(|digit| digit.is_ascii_hexdigit()), "{id:?}");
-        assert!(id.bytes().any(|digit| digit != id.as_bytes()[0]), "{id:?} is one of many servers'");
+        assert!(
+            id.bytes().any(|digit| digit != id.as_bytes()[0]),
+            "the placeholder run ID {id:?} was accepted"
+        );
     }
-    // It never says that a server has been running for longer than it has.
-    match probe.uptime(1, answered + ago) {
+    // The probe must never overestimate the uptime, because the restart guard relies on it. The server's
+    // value can be up to a second too high, so the probe subtracts one second.
+    match probe.uptime(1, answered + reply_age) {
         Ok(uptime) => {
-            let said: i64 =
-                first("uptime_in_seconds").and_then(|text| text.trim().parse().ok()).expect("a number");
-            let most =
-                Duration::from_secs(u64::try_from(said).unwrap_or(0).saturating_sub(1)).saturating_add(ago);
-            assert_eq!(uptime, most, "{said}");
+            let reported: i64 =
+                field("uptime_in_seconds").and_then(|text| text.trim().parse().ok()).expect("a number");
+            let expected = Duration::from_secs(u64::try_from(reported).unwrap_or(0).saturating_sub(1))
+                .saturating_add(reply_age);
+            assert_eq!(uptime, expected, "{reported}");
         }
         Err(error) => assert!(
-            first("uptime_in_seconds").is_none_or(|text| text.trim().parse::<i64>().is_err()),
+            field("uptime_in_seconds").is_none_or(|text| text.trim().parse::<i64>().is_err()),
             "{error}"
         ),
     }
     if let Some(clock) = info.clock {
         assert_eq!((clock.asked, clock.answered), (asked, answered));
-        let micros = first("server_time_usec").and_then(|text| text.trim().parse().ok());
+        let micros = field("server_time_usec").and_then(|text| text.trim().parse().ok());
         assert_eq!(micros, Some(clock.since_epoch.as_micros()));
     }
-    // Only a server that says that it is a primary is one.
-    let is_primary = matches!(first("role").map(str::trim), Some("master" | "primary"));
+    // A server counts as a primary exactly if its reply says so.
+    let is_primary = matches!(field("role").map(str::trim), Some("master" | "primary"));
     let role = info.role.map(|role| role.to_string());
     assert_eq!(role.as_deref() == Some("primary"), is_primary);
     assert!(info.was_promoted != Some(true) || is_primary);
-    // A reader of the list of risks gets a text for each.
+    // Every risk must have a description to show to the user.
     for risk in info.risks() {
         assert!(!risk.to_string().is_empty());
     }
-    // What is shown of it is one line.
+    // These fields are shown to users, so each must fit on one line.
     for text in [&info.version, &info.eviction_policy].into_iter().flatten() {
         assert!(!text.contains('\n'), "{text:?}");
     }

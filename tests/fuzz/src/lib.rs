@@ -1,5 +1,7 @@
-//! Properties of the input that the redlock crates receive from outside. Each accepts any bytes, and panics
-//! when the property does not hold.
+//! The fuzz targets, which check how the redlock crates handle input from outside, such as server replies,
+//! command lines and serialized locks. Each exported function accepts arbitrary bytes, and panics if the code
+//! under test violates a property. The binaries in `fuzz_targets` pass these functions to libFuzzer, and the
+//! unit tests replay the stored corpus through them.
 
 #[cfg(not(fuzzing))]
 compile_error!("run cargo in tests/fuzz: its .cargo/config.toml sets `--cfg fuzzing`");
@@ -23,56 +25,57 @@ pub use self::{
 mod tests {
     use std::{fs, path::Path};
 
-    /// Checks the inputs that the fuzzer starts from, and those that it has found, without a fuzzer.
-    fn every_seed(target: &str, check: fn(&[u8])) {
+    /// Runs `check` on every file in the corpus of `target`, without a fuzzer. The corpus contains the
+    /// fuzzer's starting inputs and the failing inputs that it has found.
+    fn replay_corpus(target: &str, check: fn(&[u8])) {
         let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus").join(target);
         let mut seeds = 0;
-        for entry in fs::read_dir(&corpus).expect("the corpus") {
-            let path = entry.expect("a seed").path();
+        for entry in fs::read_dir(&corpus).expect("the corpus directory is readable") {
+            let path = entry.expect("the corpus file is readable").path();
             println!("{}", path.display());
-            check(&fs::read(&path).expect("a seed"));
+            check(&fs::read(&path).expect("the corpus file is readable"));
             seeds += 1;
         }
-        assert!(seeds > 3, "{seeds} seeds of {target}");
+        assert!(seeds > 3, "the corpus of {target} has only {seeds} files");
     }
 
     #[test]
-    fn parts() {
-        every_seed("parts", super::parts);
+    fn serialized_locks_corpus_passes_all_checks() {
+        replay_corpus("parts", super::parts);
     }
 
     #[test]
-    fn names() {
-        every_seed("names", super::names);
+    fn lock_requests_corpus_passes_all_checks() {
+        replay_corpus("names", super::names);
     }
 
     #[test]
-    fn command() {
-        every_seed("command", super::command);
+    fn command_line_corpus_passes_all_checks() {
+        replay_corpus("command", super::command);
     }
 
     #[test]
-    fn replies() {
-        every_seed("replies", super::replies);
+    fn server_replies_corpus_passes_all_checks() {
+        replay_corpus("replies", super::replies);
     }
 
     #[test]
-    fn watching() {
-        every_seed("watching", super::watching);
+    fn key_watching_corpus_passes_all_checks() {
+        replay_corpus("watching", super::watching);
     }
 
     #[test]
-    fn info() {
-        every_seed("info", super::info);
+    fn info_reply_corpus_passes_all_checks() {
+        replay_corpus("info", super::info);
     }
 
     #[test]
-    fn dialect() {
-        every_seed("dialect", super::dialect);
+    fn native_command_fallback_corpus_passes_all_checks() {
+        replay_corpus("dialect", super::dialect);
     }
 
     #[test]
-    fn notes() {
-        every_seed("notes", super::notes);
+    fn lock_notes_corpus_passes_all_checks() {
+        replay_corpus("notes", super::notes);
     }
 }

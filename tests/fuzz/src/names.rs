@@ -1,4 +1,9 @@
-//! Any names, TTLs and settings, on nodes in memory and a simulated clock.
+//! Fuzzes lock requests with arbitrary resource names, TTLs and options, on in-memory nodes with a simulated
+//! clock.
+//!
+//! Each scenario builds a lock manager and requests a lock. If that succeeds, it makes a second request,
+//! extends the first lock, and then gives the lock up. Invalid input must be rejected with the right error,
+//! two locks must never hold the same resource, and no keys may remain at the end.
 
 use std::{
     collections::BTreeSet,
@@ -14,32 +19,34 @@ use redlock_core::{
 };
 use redlock_tests::harness::Harness;
 
-use crate::oracle::{Flaw, assert_not_too_long, most_validity};
+use crate::oracle::{Flaw, assert_validity_within_ttl, max_validity_ms};
 
 pub fn check(data: &[u8]) {
-    let Ok(scene) = Scene::arbitrary_take_rest(Unstructured::new(data)) else { return };
-    scene.play();
+    let Ok(scenario) = Scenario::arbitrary_take_rest(Unstructured::new(data)) else { return };
+    scenario.run();
 }
 
 #[derive(Arbitrary, Debug)]
-struct Scene {
+struct Scenario {
     seed: u64,
     nodes: u8,
-    /// Which of the nodes are down during the first request, as bits.
+    /// A bit mask of the nodes that are down during the first request.
     down: u8,
     settings: Settings,
-    first: Asked,
-    second: Asked,
+    first: LockCall,
+    second: LockCall,
+    /// The TTL with which the first lock is extended.
     extension: Span,
     ending: Ending,
 }
 
+/// The options of the lock manager.
 #[derive(Arbitrary, Debug)]
 struct Settings {
     drift: Option<f64>,
     node_timeout: Option<Span>,
     retries: Retries,
-    /// The same name for all nodes, which is refused.
+    /// Whether all nodes get the same name, which the builder must reject if there are several nodes.
     one_name: bool,
 }
 
@@ -52,28 +59,30 @@ struct Retries {
     delays: Option<Vec<Span>>,
 }
 
+/// The arguments and options of one `lock` call.
 #[derive(Arbitrary, Debug)]
-struct Asked {
+struct LockCall {
     names: Vec<String>,
     ttl: Span,
     retries: Retries,
-    wait: Option<Span>,
-    longest: Option<Span>,
-    /// In ms: when the request is cancelled.
-    patience: u8,
+    acquire_timeout: Option<Span>,
+    max_hold: Option<Span>,
+    /// The time after which the call is cancelled.
+    cancel_after_ms: u8,
 }
 
-/// How the first lock ends.
+/// How the scenario gives up the first lock.
 #[derive(Arbitrary, Debug)]
 enum Ending {
     Unlock,
     Drop,
-    /// Kept alive for this many ms.
-    Kept(u8),
-    HandedOver,
+    /// Keeps the lock alive for this many milliseconds, and then drops it.
+    KeepAlive(u8),
+    /// Transfers the lock with `into_parts` and `from_parts`, and then drops it.
+    Transfer,
 }
 
-/// A duration: one of a usual size, or any.
+/// A duration for the fuzzer to generate. `Micros` gives realistic values, and `Any` covers the extremes.
 #[derive(Arbitrary, Clone, Copy, Debug)]
 enum Span {
     Micros(u32),
@@ -89,90 +98,105 @@ impl Span {
     }
 }
 
-impl Scene {
-    fn play(self) {
+impl Scenario {
+    fn run(self) {
         let harness = Harness::seeded(self.seed, usize::from(self.nodes % 6));
         let requested = RequestedNames::default();
         let builder = Redlock::builder(harness.runtime.clone()).entropy(harness.sim.entropy());
         let built = self.settings.apply(builder, &harness.nodes, &requested).build();
-        let Some(redlock) = self.settings.judge(harness.nodes.len(), built) else { return };
-        harness.sim.run(self.act(&harness, &redlock));
-        harness.assert_at_rest();
+        let Some(redlock) = self.settings.check_build_result(harness.nodes.len(), built) else { return };
+        harness.sim.run(self.run_requests(&harness, &redlock));
+        harness.assert_idle();
 
         let expected: BTreeSet<&String> = self.first.names.iter().chain(&self.second.names).collect();
-        for name in requested.0.lock().expect("nobody panicked").iter() {
+        for name in requested.0.lock().expect("the mutex is not poisoned").iter() {
             assert!(expected.contains(name), "a node received {name:?}, which is in no request");
         }
     }
 
-    async fn act(&self, harness: &Harness, redlock: &Redlock) {
+    /// Runs the scenario's requests, and checks that all keys are gone afterwards.
+    async fn run_requests(&self, harness: &Harness, redlock: &Redlock) {
         let drift = self.settings.drift.unwrap_or(0.01);
         let down = |(position, _): &(usize, &MemoryBackend)| self.down >> position & 1 == 1;
-        let (off, on): (Vec<_>, Vec<_>) = harness.nodes.iter().enumerate().partition(down);
-        off.iter().for_each(|(_, node)| node.shut_down());
+        let (down_nodes, up_nodes): (Vec<_>, Vec<_>) = harness.nodes.iter().enumerate().partition(down);
+        down_nodes.iter().for_each(|(_, node)| node.shut_down());
 
         let flaw = self.first.flaw(drift);
         let start = harness.runtime.elapsed();
-        let won = self.first.request(harness, redlock).await;
-        off.iter().for_each(|(_, node)| node.start());
-        let held = match won {
+        let result = self.first.request(harness, redlock).await;
+        down_nodes.iter().for_each(|(_, node)| node.start());
+        let held = match result {
             Some(Ok(lock)) => {
                 assert_eq!(flaw, Flaw::Nothing);
-                assert!(on.len() >= harness.quorum(), "won without a quorum");
-                assert_not_too_long(lock.remaining(), self.first.least_ttl(), drift);
+                assert!(up_nodes.len() >= harness.quorum(), "the lock was acquired without a quorum");
+                assert_validity_within_ttl(lock.remaining(), self.first.effective_ttl(), drift);
                 assert_held(harness, &self.first.names, lock.token());
                 Some(lock)
             }
             Some(Err(Error::InvalidRequest(invalid))) => {
-                flaw.assert_reported(&invalid, self.first.least_ttl(), drift);
-                assert_eq!(harness.runtime.elapsed(), start, "the refusal took time");
+                flaw.assert_reported(&invalid, self.first.effective_ttl(), drift);
+                assert_eq!(harness.runtime.elapsed(), start, "an invalid request must fail immediately");
                 assert!(harness.nodes.iter().all(|node| node.requests() == 0), "a node received a request");
                 None
             }
             Some(Err(Error::NoQuorum(_))) | None => {
                 assert!(
-                    on.len() < harness.quorum(),
-                    "no lock, with {} of {} nodes",
-                    on.len(),
+                    up_nodes.len() < harness.quorum(),
+                    "the lock was not acquired although {} of {} nodes are up",
+                    up_nodes.len(),
                     harness.nodes.len()
                 );
                 None
             }
-            Some(Err(error)) => panic!("no other client wants the lock: {error}"),
+            Some(Err(error)) => panic!("unexpected error without contention: {error}"),
         };
         if let Some(lock) = held {
-            let lock = self.use_it(harness, redlock, lock, drift).await;
-            self.end(harness, redlock, lock, drift).await;
+            let lock = self.contend_and_extend(harness, redlock, lock, drift).await;
+            self.give_up(harness, redlock, lock, drift).await;
         }
-        harness.runtime.sleep(SETTLED).await;
+        harness.runtime.sleep(SETTLE_TIME).await;
         for name in self.first.names.iter().chain(&self.second.names) {
             harness.assert_free(name);
         }
     }
 
-    /// While the lock is held: another client's request, and an extension.
-    async fn use_it(&self, harness: &Harness, redlock: &Redlock, mut lock: Lock, drift: f64) -> Lock {
+    /// Makes the second request while `lock` is held, then extends `lock`, and checks both results.
+    async fn contend_and_extend(
+        &self,
+        harness: &Harness,
+        redlock: &Redlock,
+        mut lock: Lock,
+        drift: f64,
+    ) -> Lock {
         let token = lock.token().clone();
         let other = self.second.request(harness, redlock).await;
         let valid = lock.is_valid();
-        let shared = self.second.names.iter().any(|name| self.first.names.contains(name));
+        let overlaps = self.second.names.iter().any(|name| self.first.names.contains(name));
         match other {
             Some(Ok(other)) => {
                 assert_eq!(self.second.flaw(drift), Flaw::Nothing);
-                assert!(!(shared && valid), "{:?} is locked twice", self.second.names);
+                assert!(!(overlaps && valid), "{:?} is locked twice", self.second.names);
                 assert_held(harness, &self.second.names, other.token());
                 let unlocked = other.unlock().await.expect("every node replies");
                 assert_eq!(unlocked, UnlockOutcome::Released);
             }
             Some(Err(Error::InvalidRequest(invalid))) => {
-                self.second.flaw(drift).assert_reported(&invalid, self.second.least_ttl(), drift);
+                self.second.flaw(drift).assert_reported(&invalid, self.second.effective_ttl(), drift);
             }
             Some(Err(Error::Contended(report))) => {
-                assert!(shared, "{:?} is refused for {:?}", self.second.names, self.first.names);
+                assert!(
+                    overlaps,
+                    "{:?} was refused although it does not overlap {:?}",
+                    self.second.names, self.first.names
+                );
                 assert_eq!(report.resources.as_slice(), self.second.names);
             }
-            Some(Err(error)) => panic!("every node replies, but: {error}"),
-            None => assert!(shared, "{:?} waits for {:?}", self.second.names, self.first.names),
+            Some(Err(error)) => panic!("unexpected error while all nodes are up: {error}"),
+            None => assert!(
+                overlaps,
+                "{:?} had to wait although it does not overlap {:?}",
+                self.second.names, self.first.names
+            ),
         }
         if lock.is_valid() {
             assert_held(harness, &self.first.names, &token);
@@ -182,7 +206,7 @@ impl Scene {
         match lock.extend(ttl).await {
             Ok(()) => {
                 assert!(lock.remaining() >= before, "an extension by {ttl:?} shortened the validity");
-                assert_not_too_long(lock.remaining(), ttl.max(self.first.ttl.get()), drift);
+                assert_validity_within_ttl(lock.remaining(), ttl.max(self.first.ttl.get()), drift);
                 assert_held(harness, &self.first.names, &token);
             }
             Err(Error::InvalidRequest(invalid)) => {
@@ -190,62 +214,72 @@ impl Scene {
                 Flaw::of(names, ttl, drift).assert_reported(&invalid, ttl, drift);
                 assert_eq!(lock.remaining(), before);
             }
-            Err(Error::Lost(_)) => assert!(before.is_zero(), "lost with {before:?} to go"),
-            Err(error) => panic!("every node replies, but: {error}"),
+            Err(Error::Lost(_)) => {
+                assert!(before.is_zero(), "the lock was lost with {before:?} of validity left")
+            }
+            Err(error) => panic!("unexpected error while all nodes are up: {error}"),
         }
         lock
     }
 
-    async fn end(&self, harness: &Harness, redlock: &Redlock, lock: Lock, drift: f64) {
+    async fn give_up(&self, harness: &Harness, redlock: &Redlock, lock: Lock, drift: f64) {
         let valid = lock.is_valid();
         match self.ending {
             Ending::Unlock => {
                 let unlocked = lock.unlock().await.expect("every node replies");
-                assert!(!valid || unlocked == UnlockOutcome::Released, "it was held");
+                assert!(
+                    !valid || unlocked == UnlockOutcome::Released,
+                    "unlocking a valid lock must return `Released`"
+                );
             }
             Ending::Drop => drop(lock),
-            Ending::Kept(millis) => {
-                let longest = self.first.longest.map(Span::get);
+            Ending::KeepAlive(millis) => {
+                let max_hold = self.first.max_hold.map(Span::get);
                 let kept = lock.keep_alive();
                 harness.runtime.sleep(Duration::from_millis(millis.into())).await;
-                // In ms. A lock that is valid for less may end before its first extension, which has a least delay.
-                let bearable = most_validity(self.first.ttl.get().as_millis(), drift) > 0.2;
-                assert!(!valid || !bearable || longest.is_some() || kept.is_valid(), "not kept alive");
+                // `keep_alive` waits for a minimum delay before the first extension, so a lock that is valid
+                // for 0.2 ms or less may expire before it is extended.
+                let can_be_extended = max_validity_ms(self.first.ttl.get().as_millis(), drift) > 0.2;
+                assert!(
+                    !valid || !can_be_extended || max_hold.is_some() || kept.is_valid(),
+                    "the lock expired despite `keep_alive`"
+                );
                 drop(kept);
             }
-            Ending::HandedOver => {
+            Ending::Transfer => {
                 let parts = lock.into_parts();
                 match redlock.from_parts(&parts).await {
                     Ok(lock) => drop(lock),
-                    Err(error) => assert!(!valid, "it was held: {error}"),
+                    Err(error) => assert!(!valid, "the transfer of a valid lock failed: {error}"),
                 }
             }
         }
     }
 }
 
-impl Asked {
+impl LockCall {
     fn flaw(&self, drift: f64) -> Flaw {
-        Flaw::of(&self.names, self.least_ttl(), drift)
+        Flaw::of(&self.names, self.effective_ttl(), drift)
     }
 
-    fn least_ttl(&self) -> Duration {
-        self.longest.map_or(self.ttl.get(), |longest| longest.get().min(self.ttl.get()))
+    /// Returns the TTL that the call uses, which is capped by `max_hold`.
+    fn effective_ttl(&self) -> Duration {
+        self.max_hold.map_or(self.ttl.get(), |max_hold| max_hold.get().min(self.ttl.get()))
     }
 
-    /// `None` when it was cancelled.
+    /// Makes the call and returns its result, or `None` if the call was cancelled first.
     async fn request(&self, harness: &Harness, redlock: &Redlock) -> Option<Result<Lock, Error>> {
         let mut request = redlock.lock(&self.names[..], self.ttl.get());
         request = self.retries.apply(request);
-        if let Some(wait) = self.wait {
-            request = request.acquire_timeout(wait.get());
+        if let Some(acquire_timeout) = self.acquire_timeout {
+            request = request.acquire_timeout(acquire_timeout.get());
         }
-        if let Some(longest) = self.longest {
-            request = request.max_hold(longest.get());
+        if let Some(max_hold) = self.max_hold {
+            request = request.max_hold(max_hold.get());
         }
-        // At least 1 ms: a request that is cancelled at once sends nothing.
-        let patience = Duration::from_millis(u64::from(self.patience).max(1));
-        harness.cancel_after(patience, request).await
+        // Wait for at least 1 ms, because a call that is cancelled immediately sends no request.
+        let delay = Duration::from_millis(u64::from(self.cancel_after_ms).max(1));
+        harness.cancel_after(delay, request).await
     }
 }
 
@@ -269,25 +303,29 @@ impl Settings {
         self.retries.apply(builder)
     }
 
-    /// Checks that the settings were refused if and only if they are invalid, and for the right reason.
-    fn judge(&self, nodes: usize, built: Result<Redlock, ConfigError>) -> Option<Redlock> {
+    /// Checks that the builder rejected the settings exactly if they are invalid, and with the right error.
+    /// Returns the lock manager if it was built.
+    fn check_build_result(&self, nodes: usize, built: Result<Redlock, ConfigError>) -> Option<Redlock> {
         let drift = self.drift.is_none_or(|drift| (0.0..1.0).contains(&drift));
         let timeout = self.node_timeout.is_none_or(|timeout| timeout.get() > Duration::ZERO);
-        let named = !self.one_name || nodes < 2;
+        let has_distinct_names = !self.one_name || nodes < 2;
         match built {
             Ok(redlock) => {
-                assert!(drift && timeout && named && nodes > 0, "built of {self:?} over {nodes} nodes");
+                assert!(
+                    drift && timeout && has_distinct_names && nodes > 0,
+                    "the builder accepted {self:?} with {nodes} nodes"
+                );
                 Some(redlock)
             }
             Err(error) => {
-                let right = match error {
+                let is_expected = match error {
                     ConfigError::InvalidDriftFactor { .. } => !drift,
                     ConfigError::ZeroNodeTimeout => !timeout,
                     ConfigError::NoNodes => nodes == 0,
-                    ConfigError::DuplicateNode { ref name } => !named && name == "one",
+                    ConfigError::DuplicateNode { ref name } => !has_distinct_names && name == "one",
                     _ => false,
                 };
-                assert!(right, "{self:?} over {nodes} nodes is reported as {error:?}");
+                assert!(is_expected, "wrong error for {self:?} with {nodes} nodes: {error:?}");
                 None
             }
         }
@@ -315,7 +353,7 @@ impl Retries {
     }
 }
 
-/// The settings that a lock manager and a request have in common.
+/// The retry options that both `RedlockBuilder` and `LockRequest` offer, so that one function can set either.
 trait Retrying {
     fn count(self, count: u32) -> Self;
     fn forever(self) -> Self;
@@ -352,10 +390,12 @@ macro_rules! retrying {
 
 retrying!(RedlockBuilder, LockRequest);
 
-/// All names that nodes have received.
+/// The resource names that any node has received in a request.
 #[derive(Clone, Debug, Default)]
 struct RequestedNames(Arc<Mutex<BTreeSet<String>>>);
 
+/// A node that records the resource names in each request, and checks that the TTL is a whole number of
+/// milliseconds and at most `MAX_TTL`.
 #[derive(Debug)]
 struct Recorder {
     node: MemoryBackend,
@@ -366,9 +406,13 @@ impl Recorder {
     fn record(&self, resources: &Resources, ttl: Duration) {
         assert!(
             ttl <= MAX_TTL && ttl.subsec_nanos().is_multiple_of(1_000_000),
-            "a node receives the TTL {ttl:?}"
+            "a node received the invalid TTL {ttl:?}"
         );
-        self.requested.0.lock().expect("nobody panicked").extend(resources.iter().map(ToOwned::to_owned));
+        self.requested
+            .0
+            .lock()
+            .expect("the mutex is not poisoned")
+            .extend(resources.iter().map(ToOwned::to_owned));
     }
 }
 
@@ -399,7 +443,7 @@ impl LockBackend for Recorder {
     }
 }
 
-/// Panics unless a quorum holds each of the names for this token.
+/// Panics unless each name is locked with `token` on a quorum of the nodes.
 fn assert_held(harness: &Harness, names: &[String], token: &Token) {
     for name in names {
         assert!(
@@ -409,5 +453,6 @@ fn assert_held(harness: &Harness, names: &[String], token: &Token) {
     }
 }
 
-/// By then the background work is done: pending releases have reached the nodes that were down.
-const SETTLED: Duration = Duration::from_secs(3_600);
+/// How long to wait, in simulated time, for background work to finish. This includes delivering pending
+/// releases to the nodes that were down.
+const SETTLE_TIME: Duration = Duration::from_secs(3_600);

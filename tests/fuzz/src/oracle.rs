@@ -1,17 +1,23 @@
-//! Why a request must be refused, and how long a lock may be valid, computed in another way than in the core.
+//! Predicts which lock requests are invalid, and how long a lock may be valid. The fuzz targets compare these
+//! predictions with the behavior of `redlock-core`. The calculations deliberately differ from the core's, so
+//! that the two are unlikely to share a bug.
 
 use std::time::Duration;
 
 use redlock_core::{InvalidRequest, MAX_TTL};
 
-/// Why a request must be refused.
+/// The reason why a lock request is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
+    /// The request is valid.
     Nothing,
     NoResources,
     EmptyResource,
+    /// A resource name occurs more than once.
     Repeated,
+    /// The TTL exceeds `MAX_TTL`.
     TooLong,
+    /// The TTL leaves no validity once the drift allowance is subtracted.
     TooShort,
 }
 
@@ -26,46 +32,52 @@ impl Flaw {
             Self::Repeated
         } else if ttl > MAX_TTL {
             Self::TooLong
-        } else if most_validity(millis, drift) <= 0.0 {
+        } else if max_validity_ms(millis, drift) <= 0.0 {
             Self::TooShort
         } else {
             Self::Nothing
         }
     }
 
-    /// Panics unless the error reports this flaw. A TTL that leaves hardly any validity may be refused, too:
-    /// the core rounds down.
+    /// Panics unless `error` reports this flaw.
+    ///
+    /// `TtlTooShort` is also accepted for a valid TTL that leaves almost no validity, because the core rounds
+    /// the validity down.
     pub(crate) fn assert_reported(self, error: &InvalidRequest, ttl: Duration, drift: f64) {
-        let right = match error {
+        let is_expected = match error {
             InvalidRequest::NoResources => self == Self::NoResources,
             InvalidRequest::EmptyResource => self == Self::EmptyResource,
             InvalidRequest::DuplicateResource { .. } => self == Self::Repeated,
             InvalidRequest::TtlTooLong { .. } => self == Self::TooLong,
             InvalidRequest::TtlTooShort { .. } => {
                 self == Self::TooShort
-                    || self == Self::Nothing && most_validity(ttl.as_millis(), drift) <= rounding(ttl)
+                    || self == Self::Nothing
+                        && max_validity_ms(ttl.as_millis(), drift) <= rounding_tolerance_ms(ttl)
             }
             _ => false,
         };
-        assert!(right, "{self:?} is reported as {error:?}");
+        assert!(is_expected, "{self:?} is reported as {error:?}");
     }
 }
 
-/// A TTL minus its drift, in ms.
-pub(crate) fn most_validity(millis: u128, drift: f64) -> f64 {
+/// Returns the longest possible validity of a lock with a TTL of `millis`: the TTL minus the drift allowance.
+pub(crate) fn max_validity_ms(millis: u128, drift: f64) -> f64 {
     let millis = millis as f64;
     millis - millis * drift - 2.0
 }
 
-/// By how much, in ms, the core may round the validity down: it rounds the factor to billionths. Includes the
-/// error of floating point here.
-fn rounding(ttl: Duration) -> f64 {
+/// Returns how far the core's validity may differ from `max_validity_ms`. The tolerance covers the core's
+/// rounding of the drift factor to billionths, and the floating-point error in this module.
+fn rounding_tolerance_ms(ttl: Duration) -> f64 {
     ttl.as_secs_f64() * 2e-6 + 1e-3
 }
 
-/// A lock that was requested at this instant is valid for at most its TTL minus the drift.
-pub(crate) fn assert_not_too_long(valid: Duration, ttl: Duration, drift: f64) {
+/// Panics if the validity `valid` exceeds the TTL minus the drift allowance.
+pub(crate) fn assert_validity_within_ttl(valid: Duration, ttl: Duration, drift: f64) {
     let valid = valid.as_secs_f64() * 1_000.0;
-    let most = most_validity(ttl.as_millis(), drift);
-    assert!(valid <= most + rounding(ttl), "valid for {valid} ms, of {ttl:?} minus a drift of {drift}");
+    let max_validity = max_validity_ms(ttl.as_millis(), drift);
+    assert!(
+        valid <= max_validity + rounding_tolerance_ms(ttl),
+        "{valid} ms of validity is too long for TTL {ttl:?} and drift factor {drift}"
+    );
 }

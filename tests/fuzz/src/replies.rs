@@ -1,4 +1,8 @@
-//! Replies of servers, and how the adapters read them.
+//! Fuzzes how the redis-rs and fred adapters interpret server replies.
+//!
+//! Each input describes one request and an arbitrary reply or error, which a mock connection returns. The
+//! target checks the arguments that the adapter sent, and that a malformed reply never counts as a vote. This
+//! module contains the checks that both adapters share.
 
 mod fred;
 mod redis;
@@ -11,9 +15,10 @@ use redlock_core::{
     Release, ReleaseReply, Resources, Token,
 };
 
+/// Sends one request through an adapter, and checks how the adapter interprets the reply.
 pub fn check(data: &[u8]) {
     let Ok(mut exchange) = Exchange::arbitrary_take_rest(Unstructured::new(data)) else { return };
-    // The core requests no longer TTL.
+    // The core never sends a TTL above `MAX_TTL` to a node.
     exchange.ttl = exchange.ttl.min(MAX_TTL);
     match exchange.answer {
         Answer::Wire(_) | Answer::Tree(_) | Answer::Error(_) => redis::check(&exchange),
@@ -21,7 +26,7 @@ pub fn check(data: &[u8]) {
     }
 }
 
-/// A request and its reply.
+/// A request, and the reply that the mock connection returns for it.
 #[derive(Arbitrary, Debug)]
 struct Exchange {
     verb: Verb,
@@ -38,20 +43,24 @@ enum Verb {
     Inspect,
 }
 
+/// The mock connection's reply. `Fred` and `FredError` test the fred adapter, and the other variants test the
+/// redis-rs adapter.
 #[derive(Arbitrary, Debug)]
 enum Answer {
     Tree(redis::Tree),
     Error(redis::Failure),
     Fred(fred::Tree),
     FredError(fred::Failure),
-    /// The bytes of the socket.
+    /// Raw bytes from the socket, which redis-rs parses as RESP.
     Wire(Vec<u8>),
 }
 
-/// A node's reply to any request.
+/// The result of a request, in a form that is common to all request types.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
+    /// The node granted the lock or removed the keys.
     Yes,
+    /// The node refused the lock or did not remove the keys.
     No,
     Keys(Vec<KeyState>),
     Failed(BackendErrorKind),
@@ -62,7 +71,8 @@ impl Exchange {
         self.names.iter().map(String::as_str).collect()
     }
 
-    async fn ask(&self, node: &impl LockBackend) -> Outcome {
+    /// Sends the request to `node` and returns the outcome.
+    async fn send_to(&self, node: &impl LockBackend) -> Outcome {
         let (resources, token) = (self.resources(), token());
         let granted = |reply| if reply == AcquireReply::Granted { Outcome::Yes } else { Outcome::No };
         let outcome = match self.verb {
@@ -82,10 +92,13 @@ impl Exchange {
         outcome.unwrap_or_else(|error| failed(&error))
     }
 
-    /// Checks how a node reads a value: only 1 and 0 are replies, and an inspection has one state for each name.
-    fn judge(&self, outcome: &Outcome, shape: &Shape) {
+    /// Checks that `outcome` is the correct interpretation of a reply with the given `shape`.
+    ///
+    /// A valid reply to an inspection contains one entry per resource, and a valid reply to any other request
+    /// is 1 or 0. Every other reply must produce an `Indeterminate` error.
+    fn assert_outcome(&self, outcome: &Outcome, shape: &ReplyShape) {
         let expected = match (self.verb, shape) {
-            (Verb::Inspect, Shape::Keys(keys)) if keys.len() == self.names.len() => {
+            (Verb::Inspect, ReplyShape::Keys(keys)) if keys.len() == self.names.len() => {
                 let state = |key: &Key| match &key.value {
                     Some(value) => {
                         KeyState::held(value, u64::try_from(key.ttl).ok().map(Duration::from_millis))
@@ -95,8 +108,8 @@ impl Exchange {
                 Outcome::Keys(keys.iter().map(state).collect())
             }
             (Verb::Inspect, _) => Outcome::Failed(BackendErrorKind::Indeterminate),
-            (_, Shape::Number(1)) => Outcome::Yes,
-            (_, Shape::Number(0)) => Outcome::No,
+            (_, ReplyShape::Number(1)) => Outcome::Yes,
+            (_, ReplyShape::Number(0)) => Outcome::No,
             _ => Outcome::Failed(BackendErrorKind::Indeterminate),
         };
         assert_eq!(*outcome, expected, "{self:?}");
@@ -108,7 +121,7 @@ impl Exchange {
         }
     }
 
-    /// The arguments of `EVAL` after the script.
+    /// Returns the arguments that the adapter should pass to `EVAL` after the script.
     fn arguments(&self) -> Vec<Vec<u8>> {
         let token = (self.verb != Verb::Inspect).then(|| token().as_str().to_owned());
         let last = match self.verb {
@@ -121,21 +134,22 @@ impl Exchange {
     }
 }
 
-/// The reply of a script, according to the protocol.
+/// The structure of a script's reply, independent of the client library's value type.
 #[derive(Debug)]
-enum Shape {
+enum ReplyShape {
     Number(i64),
     Keys(Vec<Key>),
     Other,
 }
 
+/// One entry in the reply to an inspection: a key's value, and its remaining TTL in milliseconds.
 #[derive(Debug)]
 struct Key {
     value: Option<Vec<u8>>,
     ttl: i64,
 }
 
-/// Checks the error's message, too: it is printed.
+/// Converts `error` to an outcome, after checking that its message is safe to print.
 fn failed(error: &BackendError) -> Outcome {
     assert!(error.to_string().contains(error.message()) && !format!("{error:?}").is_empty());
     assert!(!error.message().contains(char::is_control), "{error:?}");
@@ -151,5 +165,5 @@ thread_local! {
         tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
 }
 
-/// Never reached: the reply is already there.
+/// The request timeout, which never expires because the mock connections reply immediately.
 const TIMEOUT: Duration = Duration::from_secs(600);

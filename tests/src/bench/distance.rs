@@ -1,6 +1,9 @@
-//! Servers that are far away: what passes between them and their clients arrives later, in both directions.
-//! Unlike [`Proxy`](crate::proxy::Proxy) it delays each write by itself, as a network does, and by less than
-//! the millisecond of an asynchronous runtime's timer.
+//! A TCP relay that simulates network latency between clients and a server by delaying the data in both
+//! directions.
+//!
+//! Unlike [`Proxy`](crate::proxy::Proxy), the relay delays each write independently, like a real network, so
+//! the delays of consecutive writes do not add up. It uses threads, because the timer of an async runtime
+//! cannot wait for less than a millisecond.
 
 use std::{
     io::{self, Read, Write},
@@ -12,14 +15,15 @@ use std::{
 
 use crate::server::Server;
 
-/// The URL of a server that is `one_way` away, for as long as this process lives.
-pub(crate) fn far_away(server: &Server, one_way: Duration) -> String {
+/// Starts a relay to `server` that adds a delay of `one_way` in each direction, and returns the relay's URL.
+/// The relay runs until this process exits.
+pub(crate) fn delayed_url(server: &Server, one_way: Duration) -> String {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let address = listener.local_addr().expect("a bound socket");
     let port = server.port();
     thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
-            // A server that is down refuses, and so does the way to it.
+            // If the server is down, `relay` fails and closes the client's connection.
             let _ = relay(client, port, one_way);
         }
     });
@@ -31,13 +35,14 @@ fn relay(client: TcpStream, port: u16, one_way: Duration) -> io::Result<()> {
     for stream in [&client, &server] {
         stream.set_nodelay(true)?;
     }
-    carry(client.try_clone()?, server.try_clone()?, one_way);
-    carry(server, client, one_way);
+    forward_with_delay(client.try_clone()?, server.try_clone()?, one_way);
+    forward_with_delay(server, client, one_way);
     Ok(())
 }
 
-/// Carries what comes from one to the other, until the end of either.
-fn carry(mut from: TcpStream, mut to: TcpStream, one_way: Duration) {
+/// Starts two threads that copy data from `from` to `to` with a delay of `one_way`, until either connection
+/// is closed.
+fn forward_with_delay(mut from: TcpStream, mut to: TcpStream, one_way: Duration) {
     let (sender, receiver) = mpsc::channel::<(Instant, Vec<u8>)>();
     thread::spawn(move || {
         let mut buffer = [0; 16 * 1024];
@@ -63,9 +68,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trip_takes_both_ways_and_a_request_does_not_wait_for_the_one_before() {
+    fn relay_delays_each_write_independently_in_both_directions() {
         let (server, one_way) = (Server::start(), Duration::from_secs(1));
-        let url = far_away(&server, one_way);
+        let url = delayed_url(&server, one_way);
         let mut stream = TcpStream::connect(url.trim_start_matches("redis://")).unwrap();
         let (start, mut reply) = (Instant::now(), [0; 7]);
         stream.write_all(b"PING\r\n").unwrap();
@@ -77,8 +82,9 @@ mod tests {
         assert!(first >= 2 * one_way, "{first:?}");
         stream.read_exact(&mut reply).unwrap();
         assert_eq!(&reply, b"+PONG\r\n");
-        // As far behind as it was sent; one delay after the other would make it a whole one.
-        let behind = start.elapsed() - first;
-        assert!(behind < one_way * 3 / 4, "{behind:?}");
+        // The requests were sent `one_way / 2` apart, so the replies should be equally far apart. If the
+        // delays added up, the gap would be a full `one_way`.
+        let gap = start.elapsed() - first;
+        assert!(gap < one_way * 3 / 4, "{gap:?}");
     }
 }

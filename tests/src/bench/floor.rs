@@ -1,5 +1,6 @@
-//! The floor: a lock and its unlock written by hand on the clients' own connections, with what is needed for
-//! healthy servers and no more. No clean-up, no validity, no retries.
+//! The *floor*: the hand-written baseline that the benchmarks compare the library with. It acquires and
+//! releases a lock directly with redis-rs or fred, and does only what is necessary when all servers are
+//! healthy. It does not clean up after a failure, track the lock's validity, or retry.
 
 use std::sync::{
     Arc,
@@ -18,14 +19,15 @@ use redlock_fred::fred::{
 use super::TTL;
 use crate::adapter::Adapter;
 
-/// One connection for each node. Each write is sent at once, as over the library's own connections.
+/// The baseline's client, with one connection per node. The connections set `TCP_NODELAY`, like the library's
+/// connections.
 #[derive(Clone)]
 pub(crate) struct Floor {
     nodes: Arc<Nodes>,
-    /// The hash of the script that deletes a key.
+    /// The SHA-1 hash of the release script, for `EVALSHA`.
     script: Arc<str>,
-    /// The number of the last token.
-    last: Arc<AtomicU64>,
+    /// A counter that makes each lock token unique.
+    token_counter: Arc<AtomicU64>,
 }
 
 enum Nodes {
@@ -38,37 +40,41 @@ impl Floor {
         let (mut connections, mut clients, script) = (Vec::new(), Vec::new(), Script::new(RELEASE));
         for url in urls {
             let tcp = TcpSettings::default().set_nodelay(true);
-            let address = url.as_str().into_connection_info().expect("the test's own URL");
-            let client = redis::Client::open(address.set_tcp_settings(tcp)).expect("the test's own URL");
-            script.load(&mut client.get_connection().expect("a server that runs")).expect("it loads scripts");
+            let address = url.as_str().into_connection_info().expect("the URL is valid");
+            let client = redis::Client::open(address.set_tcp_settings(tcp)).expect("the URL is valid");
+            script
+                .load(&mut client.get_connection().expect("the server is running"))
+                .expect("the script loads");
             if adapter == Adapter::RedisRs {
                 let connection = client.get_multiplexed_async_connection().await;
-                connections.push(connection.expect("a server that runs"));
+                connections.push(connection.expect("the server is running"));
                 continue;
             }
-            let mut builder = Builder::from_config(Config::from_url(url).expect("the test's own URL"));
+            let mut builder = Builder::from_config(Config::from_url(url).expect("the URL is valid"));
             builder.with_connection_config(|config| config.tcp.nodelay = Some(true));
             let client = builder.build().expect("a client");
-            client.init().await.expect("a server that runs");
+            client.init().await.expect("the server is running");
             clients.push(client);
         }
         let nodes = match adapter {
             Adapter::RedisRs => Nodes::RedisRs(connections),
             Adapter::Fred => Nodes::Fred(clients),
         };
-        Self { nodes: Arc::new(nodes), script: script.get_hash().into(), last: Arc::default() }
+        Self { nodes: Arc::new(nodes), script: script.get_hash().into(), token_counter: Arc::default() }
     }
 
-    /// Returns whether a majority granted and released it.
+    /// Acquires and releases a lock on `resource`, and returns whether both steps succeeded on a majority of
+    /// the nodes.
     pub(crate) async fn cycle(&self, resource: &str) -> bool {
-        // No other floor of this run has it. It is no secret: a random one would only cost time.
-        let number = self.last.fetch_add(1, Ordering::Relaxed);
-        let token = format!("{:024x}{number:016x}", Arc::as_ptr(&self.last) as usize);
+        // The counter's address and value make the lock token unique within this process. The lock token need
+        // not be secret here, so generating a random one would only slow down the baseline.
+        let number = self.token_counter.fetch_add(1, Ordering::Relaxed);
+        let token = format!("{:024x}{number:016x}", Arc::as_ptr(&self.token_counter) as usize);
         match &*self.nodes {
             Nodes::RedisRs(nodes) => {
                 let ttl = TTL.as_millis().to_string();
-                ask(nodes, "SET", &[resource, &token, "NX", "PX", &ttl]).await
-                    && ask(nodes, "EVALSHA", &[&self.script, "1", resource, &token]).await
+                send_to_all(nodes, "SET", &[resource, &token, "NX", "PX", &ttl]).await
+                    && send_to_all(nodes, "EVALSHA", &[&self.script, "1", resource, &token]).await
             }
             Nodes::Fred(nodes) => self.cycle_with_fred(nodes, resource, &token).await,
         }
@@ -97,7 +103,7 @@ impl Floor {
 }
 
 /// Sends a command with redis-rs, and returns whether it succeeded on a majority of the nodes.
-async fn ask(nodes: &[MultiplexedConnection], command: &'static str, arguments: &[&str]) -> bool {
+async fn send_to_all(nodes: &[MultiplexedConnection], command: &'static str, arguments: &[&str]) -> bool {
     let bytes = arguments.iter().map(|argument| argument.len()).sum::<usize>();
     let mut packed = Cmd::with_capacity(1 + arguments.len(), command.len() + bytes);
     packed.arg(command).arg(arguments);
@@ -109,7 +115,8 @@ async fn ask(nodes: &[MultiplexedConnection], command: &'static str, arguments: 
     majority(nodes.iter().map(request).collect()).await
 }
 
-/// Waits for a majority, and lets the rest finish by themselves.
+/// Returns `true` once a majority of the requests have succeeded, or `false` once a majority is impossible.
+/// The remaining requests finish in a background task.
 async fn majority<F>(mut requests: FuturesUnordered<F>) -> bool
 where
     F: Future<Output = bool> + Send + 'static,
@@ -130,6 +137,7 @@ where
     granted >= quorum
 }
 
-/// As redsync and others delete a key.
+/// The usual release script, as used by redsync and other Redlock libraries. It deletes the key only if the
+/// key still contains the lock token.
 const RELEASE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) else return 0 end";

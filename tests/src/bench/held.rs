@@ -1,4 +1,6 @@
-//! Very many locks that are kept alive: what one costs in memory, and what extending them costs.
+//! The `held` row, which measures the cost of keeping many locks alive: the memory per lock, and the CPU time
+//! needed to extend the locks. A worker process holds the locks, so that the other rows do not affect its
+//! memory usage.
 
 use std::{
     fs,
@@ -21,25 +23,26 @@ use super::{
 };
 use crate::server::Server;
 
-/// What holding them was like.
+/// The cost of holding many locks, as measured by the worker process.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Held {
-    /// Resident bytes of a lock, without its name.
+    /// The resident memory per lock in bytes, not counting the lock's name.
     bytes: f64,
-    /// CPU time, in percent of the time that passed.
+    /// The CPU time used while the locks were held, as a percentage of the elapsed time.
     busy: f64,
 }
 
-/// 100,000 locks with nodes that only grant, and 10,000 on servers. Each takes a while, and so is one round.
+/// Measures 100,000 locks on stub nodes that grant every request, and 10,000 locks on real servers. Each
+/// measurement must outlast the TTL, so this row runs only one round.
 pub(crate) fn held(_: &Plan) -> Vec<Line> {
     let order = Order::Hold { locks: 100_000, ttl: Duration::from_secs(30) };
-    let many: Held = Worker::start(&[]).ask(&order);
+    let many: Held = Worker::start(&[]).call(&order);
 
     let servers = Server::start_some(3);
     let used = || servers[0].info("memory", "used_memory");
-    let (mut worker, empty) = (Worker::start(&urls(&servers)), used());
-    let fewer: Held = worker.ask(&Order::Hold { locks: 10_000, ttl: Duration::from_secs(10) });
-    let of_node = (used() - empty) / 10_000.0;
+    let (mut worker, used_before) = (Worker::start(&urls(&servers)), used());
+    let fewer: Held = worker.call(&Order::Hold { locks: 10_000, ttl: Duration::from_secs(10) });
+    let node_bytes = (used() - used_before) / 10_000.0;
     vec![
         Line::new(
             "100,000 locks kept alive: client memory for each, without its name",
@@ -47,27 +50,33 @@ pub(crate) fn held(_: &Plan) -> Vec<Line> {
             vec![many.bytes],
         ),
         Line::new("10,000 locks kept alive, TTL 10 s: client CPU, of one core", " %", vec![fewer.busy]),
-        Line::new("10,000 locks kept alive: memory of a node for each, with its name", " B", vec![of_node]),
+        Line::new(
+            "10,000 locks kept alive: memory of a node for each, with its name",
+            " B",
+            vec![node_bytes],
+        ),
     ]
 }
 
-/// Takes them, and lets the library extend them at least twice.
+/// Acquires `locks` locks, keeps them alive for long enough to be extended at least twice, and returns the
+/// cost. The locks are stored in `held`, so that the parent process can measure the servers' memory
+/// afterwards.
 pub(crate) async fn hold(redlock: &Redlock, locks: usize, ttl: Duration, held: &mut Vec<KeepAlive>) -> Held {
-    drop(take(redlock, "warm-up", 1_000, ttl).await);
-    let before = resident();
-    *held = take(redlock, "lock", locks, ttl).await;
-    let (start, spent) = (Instant::now(), cpu());
+    drop(acquire_many(redlock, "warm-up", 1_000, ttl).await);
+    let before = resident_bytes();
+    *held = acquire_many(redlock, "lock", locks, ttl).await;
+    let (start, cpu_before) = (Instant::now(), cpu());
     tokio::time::sleep(ttl.mul_f64(1.1)).await;
-    let busy = (cpu() - spent).as_secs_f64() / start.elapsed().as_secs_f64() * 100.0;
-    let bytes = (resident() - before) / locks as f64 - name("lock", 0).len() as f64;
+    let busy = (cpu() - cpu_before).as_secs_f64() / start.elapsed().as_secs_f64() * 100.0;
+    let bytes = (resident_bytes() - before) / locks as f64 - name("lock", 0).len() as f64;
     assert!(held.iter().all(KeepAlive::is_valid), "every lock is extended in time");
     Held { bytes, busy }
 }
 
-async fn take(redlock: &Redlock, kind: &str, locks: usize, ttl: Duration) -> Vec<KeepAlive> {
+async fn acquire_many(redlock: &Redlock, kind: &str, locks: usize, ttl: Duration) -> Vec<KeepAlive> {
     let lock = |number| async move { redlock.lock(name(kind, number), ttl).await.map(Lock::keep_alive) };
     let locks = stream::iter(0..locks).map(lock).buffer_unordered(64);
-    locks.map(|lock| lock.expect("nobody else wants it")).collect().await
+    locks.map(|lock| lock.expect("the lock is free")).collect().await
 }
 
 fn name(kind: &str, number: usize) -> String {
@@ -75,18 +84,18 @@ fn name(kind: &str, number: usize) -> String {
 }
 
 /// Returns the resident memory of this process, in bytes.
-pub(crate) fn resident() -> f64 {
-    let pages = fs::read_to_string("/proc/self/statm").expect("Linux");
+pub(crate) fn resident_bytes() -> f64 {
+    let pages = fs::read_to_string("/proc/self/statm").expect("the benchmark runs on Linux");
     let pages: f64 = pages.split(' ').nth(1).and_then(|pages| pages.parse().ok()).expect("a number of pages");
     pages * rustix::param::page_size() as f64
 }
 
-/// A node that grants everything and keeps nothing.
+/// A stub node that grants every request and stores nothing.
 #[derive(Debug)]
-pub(crate) struct Grants;
+pub(crate) struct AlwaysGrants;
 
 #[async_trait]
-impl LockBackend for Grants {
+impl LockBackend for AlwaysGrants {
     async fn acquire(&self, _: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         Ok(AcquireReply::Granted)
     }

@@ -23,8 +23,8 @@ use tokio::{
 use super::{
     Plan, TTL,
     contender::{cpu, micros},
-    distance::far_away,
-    held::resident,
+    distance::delayed_url,
+    held::resident_bytes,
     table::Line,
     urls,
     worker::{Order, Worker},
@@ -73,10 +73,10 @@ fn measure<const N: usize>(plan: &Plan, scenario: Scenario) -> [Vec<f64>; N] {
     for _ in 0..plan.rounds {
         let servers = Server::start_some(3);
         let urls = match scenario {
-            Scenario::Permits { .. } => servers.iter().map(|server| far_away(server, ONE_WAY)).collect(),
+            Scenario::Permits { .. } => servers.iter().map(|server| delayed_url(server, ONE_WAY)).collect(),
             _ => urls(&servers),
         };
-        let round: Vec<f64> = Worker::start(&urls).ask(&Order::Overload(scenario));
+        let round: Vec<f64> = Worker::start(&urls).call(&Order::Overload(scenario));
         figures.iter_mut().zip(round).for_each(|(figure, value)| figure.push(value));
     }
     figures
@@ -118,7 +118,7 @@ async fn permits_in_use(urls: &[String], workers: usize) -> f64 {
             loop {
                 let Ok(permit) = semaphore.lock(TTL).retry_forever().await else { continue };
                 in_use.fetch_add(1, Ordering::Relaxed);
-                sleep(WORK).await;
+                sleep(PERMIT_HOLD_TIME).await;
                 in_use.fetch_sub(1, Ordering::Relaxed);
                 let _ = permit.unlock().await;
             }
@@ -128,7 +128,7 @@ async fn permits_in_use(urls: &[String], workers: usize) -> f64 {
     // would take them at the same ticks at which the workers finish.
     thread::sleep(WARM_UP);
     let sample = |_| {
-        thread::sleep(SAMPLED / SAMPLES);
+        thread::sleep(SAMPLING_PERIOD / SAMPLES);
         in_use.load(Ordering::Relaxed) as f64
     };
     (0..SAMPLES).map(sample).sum::<f64>() / f64::from(SAMPLES)
@@ -138,17 +138,17 @@ async fn permits_in_use(urls: &[String], workers: usize) -> f64 {
 /// the last call ended or the deadline passed, and the peak memory per call in bytes.
 async fn readers_behind_a_writer(urls: &[String], calls: usize) -> [f64; 3] {
     let (writer, readers) = (connect(urls).await, connect(urls).await);
-    let written = writer.lock("index", TTL).await.expect("the lock is free").keep_alive();
-    let (before, mut tasks) = (resident(), JoinSet::new());
+    let write_lock = writer.lock("index", TTL).await.expect("the lock is free").keep_alive();
+    let (before, mut tasks) = (resident_bytes(), JoinSet::new());
     for _ in 0..calls {
         let call = readers.using("index", TTL, |_| async {}).shared().acquire_timeout(LONG);
         tasks.spawn(async move { call.await.is_ok() });
     }
-    sleep(WRITE).await;
+    sleep(WRITER_HOLD_TIME).await;
 
     let start = Instant::now();
     // If the unlock fails, the readers remain blocked and count as failed.
-    let _ = timeout(READERS_DEADLINE, written.unlock()).await;
+    let _ = timeout(READERS_DEADLINE, write_lock.unlock()).await;
     let succeeded = count_successes(&mut tasks, start + READERS_DEADLINE).await;
     [(calls - succeeded) as f64, start.elapsed().as_secs_f64(), (peak_resident() - before) / calls as f64]
 }
@@ -204,7 +204,7 @@ async fn until_idle() {
     }
 }
 
-/// Returns the most resident memory that this process has had, in bytes.
+/// Returns the peak resident memory of this process, in bytes.
 fn peak_resident() -> f64 {
     let status = fs::read_to_string("/proc/self/status").expect("the benchmark runs on Linux");
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
@@ -212,15 +212,17 @@ fn peak_resident() -> f64 {
     kibibytes.expect("Linux reports the peak") * 1024.0
 }
 
+/// The network delay in each direction in the `Permits` scenario.
 const ONE_WAY: Duration = Duration::from_millis(1);
 /// How long a worker holds its permit.
-const WORK: Duration = Duration::from_millis(100);
+const PERMIT_HOLD_TIME: Duration = Duration::from_millis(100);
 /// How long the workers run before the permits in use are sampled.
 const WARM_UP: Duration = Duration::from_secs(1);
-const SAMPLED: Duration = Duration::from_secs(2);
+/// The period over which the samples of the permits in use are spread.
+const SAMPLING_PERIOD: Duration = Duration::from_secs(2);
 const SAMPLES: u32 = 300;
 /// How long the writer holds its lock while the readers wait.
-const WRITE: Duration = Duration::from_secs(2);
+const WRITER_HOLD_TIME: Duration = Duration::from_secs(2);
 /// How long the readers have to finish, counted from the writer's unlock.
 const READERS_DEADLINE: Duration = Duration::from_secs(8);
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);

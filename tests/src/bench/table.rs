@@ -1,20 +1,23 @@
-//! The figures of a run: as the table of the page, and as JSON.
+//! Formats the benchmark results. The Markdown table in `docs/performance.md` shows the median and the range
+//! of each figure. The JSON file keeps the value of every round, so that the table can be regenerated after a
+//! run that measures only some rows.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// One measured figure.
+/// One measured figure, which becomes one line of the table.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Line {
+    /// The label in the table's first column.
     what: String,
-    /// What follows the number; nothing for a ratio or a count.
+    /// The unit to print after each value, including its leading space. Empty for a ratio or a count.
     unit: String,
-    /// One number for each round.
+    /// The value measured in each round.
     rounds: Vec<f64>,
 }
 
-/// The lines of each row, by its name.
+/// The lines that each benchmark row produced, keyed by the row's name.
 pub(crate) type Results = BTreeMap<String, Vec<Line>>;
 
 impl Line {
@@ -22,15 +25,15 @@ impl Line {
         Self { what: what.into(), unit: unit.to_owned(), rounds }
     }
 
-    /// With three digits that count.
-    fn show(&self, percent: f64) -> String {
+    /// Formats the given percentile of the rounds, with about three significant digits and the unit.
+    fn format_percentile(&self, percent: f64) -> String {
         let number = percentile(&self.rounds, percent);
         let decimals = if number >= 100.0 { 0 } else { 1 + usize::from(number < 10.0) };
         format!("{number:.decimals$}{}", self.unit)
     }
 }
 
-/// The smallest number that this share of the numbers does not exceed; `NAN` when there are none.
+/// Returns the given percentile of `numbers` by the nearest-rank method, or NaN if `numbers` is empty.
 pub(crate) fn percentile(numbers: &[f64], percent: f64) -> f64 {
     let mut sorted = numbers.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -38,12 +41,12 @@ pub(crate) fn percentile(numbers: &[f64], percent: f64) -> f64 {
     sorted.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
 }
 
-/// The rows of these names, as far as there are results.
+/// Returns a Markdown table of the rows in `names`, in that order. Rows without results are skipped.
 pub(crate) fn table<'a>(results: &Results, names: impl IntoIterator<Item = &'a str>) -> String {
     let mut text = String::from("| what | median | least to most | row |\n|---|---|---|---|\n");
     for name in names {
         for line in results.get(name).into_iter().flatten() {
-            let [least, median, most] = [0.0, 50.0, 100.0].map(|percent| line.show(percent));
+            let [least, median, most] = [0.0, 50.0, 100.0].map(|percent| line.format_percentile(percent));
             let range = if line.rounds.len() > 1 { format!("{least} to {most}") } else { String::new() };
             text += &format!("| {} | {median} | {range} | `{name}` |\n", line.what);
         }
@@ -51,9 +54,9 @@ pub(crate) fn table<'a>(results: &Results, names: impl IntoIterator<Item = &'a s
     text
 }
 
-/// The results as JSON, with a line of text for each line.
+/// Returns the results as JSON, with each figure on its own line.
 pub(crate) fn json(results: &Results) -> String {
-    let line = |line: &Line| serde_json::to_string(line).expect("numbers and text");
+    let line = |line: &Line| serde_json::to_string(line).expect("a line can be serialized");
     let row = |(name, lines): (&String, &Vec<Line>)| {
         let lines: Vec<String> = lines.iter().map(line).collect();
         format!("{name:?}: [\n{}\n]", lines.join(",\n"))
@@ -62,8 +65,9 @@ pub(crate) fn json(results: &Results) -> String {
     format!("{{\n{}\n}}\n", rows.join(",\n"))
 }
 
-/// The page with the text between its markers replaced; `None` when it does not have both.
-pub(crate) fn on_page(page: &str, text: &str) -> Option<String> {
+/// Returns `page` with `text` in place of everything between the `BEGIN` and `END` markers, or `None` if a
+/// marker is missing.
+pub(crate) fn replace_table(page: &str, text: &str) -> Option<String> {
     let (head, rest) = page.split_once(BEGIN)?;
     let (_, tail) = rest.split_once(END)?;
     Some(format!("{head}{BEGIN}\n\n{text}\n{END}{tail}"))
@@ -77,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_percentile_is_a_measured_number_of_its_rank() {
+    fn percentile_returns_the_value_at_the_nearest_rank() {
         let numbers: Vec<f64> = (1..=100).rev().map(f64::from).collect();
         for (percent, number) in [(0.0, 1.0), (50.0, 50.0), (99.0, 99.0), (99.9, 100.0)] {
             assert_eq!(percentile(&numbers, percent), number);
@@ -85,8 +89,10 @@ mod tests {
         assert!(percentile(&[], 50.0).is_nan());
     }
 
+    /// Also checks that the results survive a round trip through JSON, and that rows keep the requested
+    /// order.
     #[test]
-    fn the_page_has_the_results_in_the_given_order_between_its_markers() {
+    fn results_table_replaces_the_text_between_the_page_markers() {
         let results: Results = [
             ("a".to_owned(), vec![Line::new("bytes", " B", vec![1234.5])]),
             ("b".to_owned(), vec![Line::new("a ratio", "", vec![1.0, 12.34, 0.456])]),
@@ -97,9 +103,9 @@ mod tests {
         let text = table(&results, ["b", "not measured", "a"]);
         let rows = "| a ratio | 1.00 | 0.46 to 12.3 | `b` |\n| bytes | 1234 B |  | `a` |\n";
         assert!(text.ends_with(&format!("---|\n{rows}")), "{text}");
-        let page = on_page(&format!("before\n{BEGIN}\nold\n{END}\nafter\n"), &text).unwrap();
+        let page = replace_table(&format!("before\n{BEGIN}\nold\n{END}\nafter\n"), &text).unwrap();
         assert_eq!(page, format!("before\n{BEGIN}\n\n{text}\n{END}\nafter\n"));
-        assert_eq!(on_page(&page, &text), Some(page));
-        assert_eq!(on_page(&format!("{END} {BEGIN}"), "new"), None);
+        assert_eq!(replace_table(&page, &text), Some(page));
+        assert_eq!(replace_table(&format!("{END} {BEGIN}"), "new"), None);
     }
 }

@@ -1,5 +1,8 @@
-//! A process that locks for a bench: it reads orders from standard input, one a line, and replies to each
-//! with a line. It ends with its input, and so with the process that started it.
+//! Worker processes, for benchmarks that need several client processes or a process of their own.
+//!
+//! A worker is the benchmark binary started with `--worker`. It reads one JSON order per line from standard
+//! input, and writes one JSON reply per line to standard output. It exits when its input is closed, so it
+//! does not outlive its parent.
 
 use std::{
     env,
@@ -15,37 +18,41 @@ use tokio::time::sleep;
 
 use super::{
     contender::{micros, plain},
-    held::{Grants, hold},
+    held::{AlwaysGrants, hold},
     overload::Scenario,
 };
 use crate::{adapter::Adapter, chaos::now};
 
-/// What a worker is told.
+/// A command that the parent process sends to a worker.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
-    /// Locks and unlocks this often, and holds it for a millisecond each time. The reply is [`Turns`].
+    /// Acquires and releases the lock `turns` times, holding it for 1 ms each time. The reply is [`Turns`].
     Turns { resource: String, turns: usize },
-    /// The same for so long. The reply is the number of turns.
+    /// Acquires the lock, holds it for 1 ms and releases it, repeatedly until `time` has passed. The reply is
+    /// the number of repetitions.
     Loop { resource: String, time: Duration },
-    /// Acquires a lock and keeps it. The reply is the instant at which it had the lock.
+    /// Acquires a lock and holds it until `Unlock`. The reply is the time of acquisition, on a clock that all
+    /// processes share.
     Lock,
-    /// Releases it. The reply is the instant before that.
+    /// Releases the lock that `Lock` acquired. The reply is the time just before the release.
     Unlock,
-    /// Holds many locks for a while, and keeps them. The reply is [`Held`](super::held::Held).
+    /// Acquires many locks and measures the cost of keeping them alive. The locks remain held after the
+    /// reply, which is [`Held`](super::held::Held).
     Hold { locks: usize, ttl: Duration },
     /// Runs a scenario of the row `overload`. The reply is the list of its figures.
     Overload(Scenario),
 }
 
-/// What the turns of a worker were like.
+/// A worker's measurements for [`Order::Turns`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Turns {
-    /// How long each lock took, in microseconds.
+    /// The time that each call took to acquire the lock, in microseconds.
     pub(crate) waits: Vec<f64>,
+    /// The total number of attempts over all calls.
     pub(crate) attempts: u32,
 }
 
-/// A worker, as seen from the process that started it. Dropping it kills it.
+/// The parent's handle to a worker process. Dropping the handle kills the process.
 pub(crate) struct Worker {
     process: Child,
     input: ChildStdin,
@@ -53,29 +60,33 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// Starts this program once more. Without servers, it has nodes that only grant.
+    /// Starts a worker that uses the servers at `urls`. If `urls` is empty, the worker uses three stub nodes
+    /// that grant every request.
     pub(crate) fn start(urls: &[String]) -> Self {
         let mut command = Command::new(env::current_exe().expect("the path of this program"));
-        command.arg(ARGUMENT).args(urls).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut process = command.spawn().expect("a process");
+        command.arg(WORKER_FLAG).args(urls).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = command.spawn().expect("the worker starts");
         let input = process.stdin.take().expect("piped");
         let output = BufReader::new(process.stdout.take().expect("piped"));
         Self { process, input, output }
     }
 
-    pub(crate) fn tell(&mut self, order: &Order) {
-        let line = serde_json::to_string(order).expect("an order");
-        writeln!(self.input, "{line}").expect("a worker that runs");
+    /// Sends an order without waiting for its reply.
+    pub(crate) fn send(&mut self, order: &Order) {
+        let line = serde_json::to_string(order).expect("the order can be serialized");
+        writeln!(self.input, "{line}").expect("the worker is running");
     }
 
+    /// Waits for the reply to the oldest unanswered order.
     pub(crate) fn reply<T: DeserializeOwned>(&mut self) -> T {
         let mut line = String::new();
-        self.output.read_line(&mut line).expect("a worker that runs");
-        serde_json::from_str(&line).expect("a reply to this order")
+        self.output.read_line(&mut line).expect("the worker is running");
+        serde_json::from_str(&line).expect("the reply has the expected type")
     }
 
-    pub(crate) fn ask<T: DeserializeOwned>(&mut self, order: &Order) -> T {
-        self.tell(order);
+    /// Sends an order and waits for its reply.
+    pub(crate) fn call<T: DeserializeOwned>(&mut self, order: &Order) -> T {
+        self.send(order);
         self.reply()
     }
 }
@@ -87,27 +98,27 @@ impl Drop for Worker {
     }
 }
 
-/// Works, if this process has been started as a worker. Does not return then.
-pub(crate) fn work_if_told() {
+/// Executes orders and then exits the process, if it was started as a worker. Otherwise returns immediately.
+pub(crate) fn run_if_worker() {
     let mut arguments = env::args().skip(1);
-    if arguments.next().as_deref() == Some(ARGUMENT) {
+    if arguments.next().as_deref() == Some(WORKER_FLAG) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        runtime.block_on(work(arguments.collect()));
+        runtime.block_on(execute_orders(arguments.collect()));
         process::exit(0);
     }
 }
 
-async fn work(urls: Vec<String>) {
+async fn execute_orders(urls: Vec<String>) {
     let redlock = if urls.is_empty() {
-        Redlock::builder(TokioRuntime::current()).nodes([Grants, Grants, Grants])
+        Redlock::builder(TokioRuntime::current()).nodes([AlwaysGrants, AlwaysGrants, AlwaysGrants])
     } else {
         Adapter::RedisRs.manager_of(urls.clone())
     };
-    let redlock = redlock.build().expect("nodes");
-    let (mut kept, mut held) = (None, Vec::new());
+    let redlock = redlock.build().expect("the nodes are valid");
+    let (mut handoff_lock, mut held) = (None, Vec::new());
     let mut orders = smol::io::BufReader::new(Unblock::new(io::stdin())).lines();
     while let Some(Ok(order)) = orders.next().await {
-        let reply = match serde_json::from_str(&order).expect("an order") {
+        let reply = match serde_json::from_str(&order).expect("the order is valid") {
             Order::Turns { resource, turns } => json(&take_turns(&redlock, &resource, turns).await),
             Order::Loop { resource, time } => {
                 let (start, mut turns) = (Instant::now(), 0);
@@ -117,15 +128,16 @@ async fn work(urls: Vec<String>) {
                 json(&turns)
             }
             Order::Lock => {
-                kept = plain(&redlock, "handed over").retry_forever().await.ok();
+                handoff_lock = plain(&redlock, "handed over").retry_forever().await.ok();
                 json(&now())
             }
             Order::Unlock => {
                 let before = now();
-                if let Some(lock) = kept.take() {
+                if let Some(lock) = handoff_lock.take() {
                     let _ = lock.unlock().await;
                 }
-                // Whoever waits for the lock has it by then: on two cores, the reply would be in its way.
+                // Delay the reply until the waiter has acquired the lock. On a machine with two cores,
+                // handling the reply would take CPU time from the handoff that is being measured.
                 sleep(Duration::from_millis(5)).await;
                 json(&before)
             }
@@ -150,7 +162,7 @@ async fn take_turns(redlock: &Redlock, resource: &str, turns: usize) -> Turns {
 }
 
 fn json(reply: &impl Serialize) -> String {
-    serde_json::to_string(reply).expect("numbers")
+    serde_json::to_string(reply).expect("the reply can be serialized")
 }
 
-const ARGUMENT: &str = "--worker";
+const WORKER_FLAG: &str = "--worker";

@@ -1,5 +1,6 @@
-//! Runs processes that lock resources on real servers while faults are injected, and checks that no update is
-//! lost.
+//! The command-line program for the chaos test, which checks mutual exclusion on real servers while faults
+//! are injected. It starts copies of itself as worker processes, using the hidden `worker` subcommand. At the
+//! end it prints statistics, and exits with a failure status if it found a violation or another problem.
 
 use std::{
     env,
@@ -13,53 +14,55 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 use redlock_tests::{
     adapter::Adapter,
-    chaos::{self, Broken, Faults, Orders, Plan, Report, work},
+    chaos::{self, Broken, Faults, Plan, Report, WorkerConfig, work},
     seed,
 };
 
-/// Runs processes that lock resources on real servers under faults, and checks that no update is lost.
+/// Runs worker processes that compete for locks on real servers while faults are injected, and checks that no
+/// update is lost.
 #[derive(Debug, Parser)]
 struct Arguments {
     #[command(subcommand)]
-    part: Option<Part>,
+    role: Option<Role>,
     #[command(flatten)]
     run: Run,
 }
 
 #[derive(Debug, Args)]
 struct Run {
-    /// How long faults are injected
+    /// How long to inject faults, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// How many processes there are
+    /// The number of worker processes
     #[arg(long, default_value_t = 8)]
     workers: usize,
-    /// How many servers there are
+    /// The number of Redis servers
     #[arg(long, default_value_t = 5)]
     nodes: usize,
-    /// The client libraries of the processes, in turn
+    /// The Redis client libraries, assigned to the workers in round-robin order
     #[arg(long, value_delimiter = ',', default_value = "redis-rs,fred")]
     adapters: Vec<Client>,
-    /// The seed of the faults and the processes: a number, or `random`
+    /// The seed for the random choices of faults and workers: a number, or `random`
     #[arg(long, default_value = "0", value_parser = seed)]
     seed: u64,
-    /// The faults: `all`, `none`, or names separated by commas; `-name` removes one
+    /// The faults to inject: `all` (every survivable fault), `none`, or comma-separated names; `-name`
+    /// excludes a fault
     #[arg(long, default_value = "all", allow_hyphen_values = true)]
     faults: Faults,
-    /// Give every lock a fencing token, and check that they are unique and in order
+    /// Give every lock a fencing token, and check that the tokens are unique and in order
     #[arg(long)]
     fenced: bool,
-    /// Lets each process lock a name of its own, a defect that the checks have to find
+    /// Make each worker lock a different name, a deliberate bug that the checker must detect
     #[arg(long)]
     own_locks: bool,
-    /// Where to keep the history [default: it is kept only after a failure]
+    /// The file to save the merged history in [default: a temporary file, only if the run fails]
     #[arg(long)]
     history: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
-enum Part {
-    /// One of the processes
+enum Role {
+    /// Runs one worker process (used internally)
     #[command(hide = true)]
     Worker(WorkerArguments),
 }
@@ -93,8 +96,8 @@ enum Client {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let done = match arguments.part {
-        Some(Part::Worker(arguments)) => work(&orders(arguments)).map(|()| true),
+    let done = match arguments.role {
+        Some(Role::Worker(arguments)) => work(&worker_config(arguments)).map(|()| true),
         None => run(&arguments.run),
     };
     match done {
@@ -113,7 +116,7 @@ fn run(arguments: &Run) -> std::io::Result<bool> {
     let folder = tempfile::TempDir::new()?;
     let plan = Plan {
         length: Duration::from_secs(arguments.seconds),
-        calm: CALM,
+        calm: RECOVERY_TIME,
         seed: arguments.seed,
         workers: arguments.workers,
         nodes: arguments.nodes,
@@ -137,12 +140,12 @@ fn run(arguments: &Run) -> std::io::Result<bool> {
     })?;
     bar.finish_and_clear();
     print(&report, start.elapsed());
-    let kept = arguments.history.clone().or_else(|| {
+    let history_path = arguments.history.clone().or_else(|| {
         (!report.is_good()).then(|| env::temp_dir().join(format!("chaos-{}.jsonl", std::process::id())))
     });
-    if let Some(kept) = kept {
-        chaos::keep(&report.entries, &kept)?;
-        println!("the history is in {}", kept.display());
+    if let Some(history_path) = history_path {
+        chaos::save_history(&report.entries, &history_path)?;
+        println!("the history is in {}", history_path.display());
     }
     Ok(report.is_good())
 }
@@ -160,8 +163,8 @@ fn print(report: &Report, took: Duration) {
     println!("{:>14} {:>10}  killed while it wrote", "uncertain", verdict.uncertain);
     println!("{:>14} {:>10}", "violations", verdict.violations.len());
     println!("\n{:>14} {:>10}  requests or holds that it affected", "fault", "struck");
-    for (fault, struck, bites) in &report.faults {
-        println!("{fault:>14} {struck:>10}  {bites:>10}");
+    for (fault, times_injected, affected) in &report.faults {
+        println!("{fault:>14} {times_injected:>10}  {affected:>10}");
     }
     for violation in verdict.violations.iter().take(20) {
         println!("VIOLATION {violation}");
@@ -171,11 +174,11 @@ fn print(report: &Report, took: Duration) {
     }
 }
 
-fn orders(arguments: WorkerArguments) -> Orders {
+fn worker_config(arguments: WorkerArguments) -> WorkerConfig {
     let WorkerArguments { number, life, seed, adapter, folder, records, fenced, own_locks, nodes } =
         arguments;
     let broken = own_locks.then_some(Broken::OwnLocks);
-    Orders { number, life, seed, adapter: adapter.adapter(), folder, records, nodes, fenced, broken }
+    WorkerConfig { number, life, seed, adapter: adapter.adapter(), folder, records, nodes, fenced, broken }
 }
 
 impl Client {
@@ -187,5 +190,6 @@ impl Client {
     }
 }
 
-/// How long the processes continue after the last fault: each has to acquire a lock again.
-const CALM: Duration = Duration::from_secs(10);
+/// How long the workers continue after the last fault. Each worker must acquire a lock during this time,
+/// which shows that it has recovered.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);

@@ -1,5 +1,6 @@
-//! Runs clients with wrong clocks on real servers whose keys vanish, and checks that the fencing tokens are
-//! unique and in order.
+//! The command-line program for the fencing stress test, which checks that fencing tokens stay unique and in
+//! order even when mutual exclusion fails. It prints how many faults of each kind occurred, and exits with a
+//! failure status if it found a violation.
 
 use std::{process::ExitCode, sync::atomic::Ordering, time::Duration};
 
@@ -9,42 +10,42 @@ use redlock_tests::{
     seed,
 };
 
-/// Runs clients with wrong clocks on real servers whose keys vanish while they are held, and whose requests
-/// and replies are lost, late or sent twice. Checks that the fencing tokens are unique and in order.
+/// Checks that fencing tokens stay unique and in order on real servers while clients have wrong clocks, held
+/// keys are deleted, and messages are lost, delayed or duplicated.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// How long it takes
+    /// How long to run, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// How many clients there are
+    /// The number of concurrent clients
     #[arg(long, default_value_t = 8)]
     clients: usize,
-    /// How many servers there are
+    /// The number of Redis servers
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// The seed of all choices: a number, or `random`
+    /// The seed for all random choices: a number, or `random`
     #[arg(long, default_value = "0", value_parser = seed)]
     seed: u64,
-    /// Lets servers restart without their data, with a fencing quorum of all but one, and the restart guard:
-    /// needs 5 servers
+    /// Also restart servers without their data. Clients then use the restart guard and a fencing quorum of
+    /// all servers but one. Needs 5 servers
     #[arg(long, conflicts_with = "broken")]
     restarts: bool,
-    /// An error on purpose, which the checks have to find
+    /// A deliberate bug to enable, which the test must detect
     #[arg(long)]
-    broken: Option<Error>,
+    broken: Option<Bug>,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Error {
-    /// A grant has the number of the one before
+enum Bug {
+    /// Granting a lock does not increment the fencing counter
     Count,
-    /// A raise lowers a counter that is higher
+    /// A request to raise a fencing counter can also lower it
     Lower,
-    /// A raise does not look at the keys
+    /// A server raises a fencing counter without checking that the client holds the lock
     Key,
-    /// A counter dies with its key
+    /// A fencing counter is deleted together with its lock key
     Counter,
-    /// Nothing is raised
+    /// Clients skip the round trip that raises the fencing counters
     Raise,
 }
 
@@ -55,11 +56,11 @@ async fn main() -> ExitCode {
     println!("seed {seed}");
     let length = Duration::from_secs(seconds);
     let broken = broken.map(|broken| match broken {
-        Error::Count => Broken::GrantDoesNotCount,
-        Error::Lower => Broken::RaiseLowers,
-        Error::Key => Broken::RaiseWithoutTheKey,
-        Error::Counter => Broken::CounterDiesWithItsKey,
-        Error::Raise => Broken::NoRaise,
+        Bug::Count => Broken::GrantDoesNotCount,
+        Bug::Lower => Broken::RaiseLowers,
+        Bug::Key => Broken::RaiseWithoutTheKey,
+        Bug::Counter => Broken::CounterDiesWithItsKey,
+        Bug::Raise => Broken::NoRaise,
     });
     let report = run(&Plan { length, seed, clients, nodes, restarts, broken }).await;
     print(&report);

@@ -1,4 +1,6 @@
-//! Runs the simulation over many seeds, or prints the events of one run.
+//! Runs the deterministic simulation from the command line. By default, it runs many seeds on all CPU cores,
+//! stops at the first failed check, and prints statistics. `--trace` instead prints every event of one seed,
+//! and `--contention` measures the round trips that fenced locks need.
 
 use std::{
     panic,
@@ -18,7 +20,8 @@ use redlock_tests::{
     simulation::{Contention, Fault, Faults, Fencing, Outcome, Run, Summary, Timeline, Violation, contend},
 };
 
-/// Simulates fleets of clients, nodes and networks, one for each seed, and checks every step.
+/// Simulates clients, nodes and a faulty network for each seed, and checks the lock's guarantees after every
+/// step.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// How many seeds to run
@@ -27,37 +30,38 @@ struct Arguments {
     /// The first seed: a number, or `random`
     #[arg(long, default_value = "0", value_parser = seed)]
     start: u64,
-    /// The faults that may happen: `all` that a lock survives, `tokens` for all that fencing tokens survive,
-    /// `none`, or names separated by commas; `-name` removes one
+    /// The faults that may occur, separated by commas: fault names, `all` (every fault that locks must
+    /// survive), `tokens` (every fault that fencing tokens must survive) or `none`; `-name` removes a fault
     #[arg(long, default_value = "all", allow_hyphen_values = true)]
     faults: Faults,
-    /// Give every lock a fencing token, not only those of half of the runs
+    /// Use fencing tokens in every run, instead of in half of the runs
     #[arg(long)]
     fenced: bool,
-    /// Give the clients a guard against nodes that restart without their data
+    /// Enable the restart guard, which protects against nodes that restart without their data
     #[arg(long)]
     guard: bool,
-    /// Measure how many trips fencing tokens take when 1, 2, 4 and 16 clients take turns
+    /// Measure how many round trips a fenced lock takes when 1, 2, 4 and 16 clients compete for it
     #[arg(long)]
     contention: bool,
     /// Stop after this many seconds
     #[arg(long)]
     seconds: Option<u64>,
-    /// Print the events of the run of this seed
+    /// Run only this seed, and print its events
     #[arg(long, value_name = "SEED")]
     trace: Option<u64>,
-    /// For each fault, count the runs whose outcomes it changes; costs another run for each fault
+    /// For each fault, count the runs whose outcomes it changes (repeats each run once per fault)
     #[arg(long)]
     bites: bool,
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // A failed check panics; the code below prints it with its seed.
+    // Silence the default panic message. A failed check panics, and the code below prints the failure
+    // together with its seed.
     panic::set_hook(Box::new(|_| ()));
     match arguments.trace {
         Some(seed) => trace(&arguments.run(seed, arguments.faults)),
-        None if arguments.contention => measure(arguments.start),
+        None if arguments.contention => measure_contention(arguments.start),
         None => simulate(&arguments),
     }
 }
@@ -70,19 +74,19 @@ impl Arguments {
 }
 
 #[allow(clippy::print_stdout)]
-fn measure(seed: u64) -> ExitCode {
+fn measure_contention(seed: u64) -> ExitCode {
     println!("seed {seed}");
-    for (nodes, clocks_off) in [(3, Some(0)), (3, Some(5)), (3, None), (5, Some(5))] {
+    for (nodes, max_skew_millis) in [(3, Some(0)), (3, Some(5)), (3, None), (5, Some(5))] {
         for clients in [1, 2, 4, 16] {
             let duration = Duration::from_secs(10);
-            let trips = contend(seed, Contention { nodes, clients, clocks_off, duration });
-            let locks: u64 = trips.iter().sum();
-            let percent = |trips: u64| 100.0 * trips as f64 / locks as f64;
-            let clocks = clocks_off.map_or("no clocks".to_owned(), |off| format!("clocks {off} ms off"));
+            let round_trips = contend(seed, Contention { nodes, clients, max_skew_millis, duration });
+            let locks: u64 = round_trips.iter().sum();
+            let percent = |round_trips: u64| 100.0 * round_trips as f64 / locks as f64;
+            let clocks = max_skew_millis.map_or("no clocks".to_owned(), |off| format!("clocks {off} ms off"));
             println!(
                 "{nodes} nodes, {clients:>2} clients, {clocks:<15} {locks:>7} locks: {:>6.3} % in 2 trips, {:.3} % in more",
-                percent(trips[1]),
-                percent(trips[2])
+                percent(round_trips[1]),
+                percent(round_trips[2])
             );
         }
     }
@@ -91,7 +95,7 @@ fn measure(seed: u64) -> ExitCode {
 
 #[allow(clippy::print_stdout)]
 fn trace(run: &Run) -> ExitCode {
-    let timeline = Timeline::kept();
+    let timeline = Timeline::recording();
     let finished = Run { timeline: timeline.clone(), ..run.clone() }.run();
     for line in timeline.lines() {
         println!("{line}");
@@ -108,11 +112,13 @@ fn trace(run: &Run) -> ExitCode {
     }
 }
 
+/// The combined results of all runs so far.
 #[derive(Default)]
 struct Total {
     runs: u64,
     summary: Summary,
-    bites: Vec<u64>,
+    /// For each fault, the number of runs whose outcomes the fault changed.
+    changed_runs: Vec<u64>,
     violations: Vec<Violation>,
 }
 
@@ -126,7 +132,7 @@ fn simulate(arguments: &Arguments) -> ExitCode {
     let start = Instant::now();
     let end = arguments.seconds.map(|seconds| start + Duration::from_secs(seconds));
     let next = AtomicU64::new(0);
-    let total = Mutex::new(Total { bites: vec![0; Fault::ALL.len()], ..Total::default() });
+    let total = Mutex::new(Total { changed_runs: vec![0; Fault::ALL.len()], ..Total::default() });
     let lock = || total.lock().unwrap_or_else(PoisonError::into_inner);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
@@ -142,12 +148,15 @@ fn simulate(arguments: &Arguments) -> ExitCode {
                     let seed = arguments.start.wrapping_add(number);
                     match arguments.run(seed, arguments.faults).run() {
                         Ok(summary) => {
-                            let bites =
-                                if arguments.bites { bites(arguments, seed, &summary) } else { Vec::new() };
+                            let decisive = if arguments.bites {
+                                decisive_faults(arguments, seed, &summary)
+                            } else {
+                                Vec::new()
+                            };
                             let mut total = lock();
                             total.runs += 1;
                             total.summary.add(&summary);
-                            bites.iter().for_each(|fault| total.bites[*fault as usize] += 1);
+                            decisive.iter().for_each(|fault| total.changed_runs[*fault as usize] += 1);
                             bar.inc(1);
                         }
                         Err(violation) => lock().violations.push(violation),
@@ -165,18 +174,19 @@ fn simulate(arguments: &Arguments) -> ExitCode {
     if total.violations.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The faults without which the run has other outcomes.
-fn bites(arguments: &Arguments, seed: u64, with: &Summary) -> Vec<Fault> {
-    let struck = |fault: &Fault| with.struck.times(*fault) > 0;
+/// Returns the faults that changed the outcomes of a run. Repeats the run without each fault that occurred,
+/// and compares the outcomes with `original`.
+fn decisive_faults(arguments: &Arguments, seed: u64, original: &Summary) -> Vec<Fault> {
+    let injected = |fault: &Fault| original.injected.times(*fault) > 0;
     let changed = |fault: &Fault| {
         let without = arguments.run(seed, arguments.faults.without(*fault)).run();
-        without.is_ok_and(|without| without.course != with.course)
+        without.is_ok_and(|without| without.outcomes_by_client != original.outcomes_by_client)
     };
-    Fault::ALL.into_iter().filter(struck).filter(changed).collect()
+    Fault::ALL.into_iter().filter(injected).filter(changed).collect()
 }
 
 #[allow(clippy::print_stdout)]
-fn print(total: &Total, took: Duration, bites: bool) {
+fn print(total: &Total, took: Duration, show_changed_runs: bool) {
     let rate = total.runs as f64 / took.as_secs_f64();
     println!("{} runs in {:.1} s: {rate:.0} a second", total.runs, took.as_secs_f64());
     for outcome in Outcome::ALL {
@@ -184,12 +194,21 @@ fn print(total: &Total, took: Duration, bites: bool) {
     }
     println!("{:>14} {:>12}", "requests", total.summary.requests);
     println!("{:>14} {:>12}", "overlaps", total.summary.overlaps);
-    let [one, two, more] = total.summary.trips;
+    let [one, two, more] = total.summary.round_trips;
     println!("{:>14} {:>12}  of them in 2 trips {two}, in more {more}", "fenced", one + two + more);
-    println!("{:>14} {:>12}", "disorders", total.summary.disorders);
-    println!("\n{:>14} {:>12}{}", "fault", "struck", if bites { "  runs that it changed" } else { "" });
+    println!("{:>14} {:>12}", "disorders", total.summary.misordered_tokens);
+    println!(
+        "\n{:>14} {:>12}{}",
+        "fault",
+        "struck",
+        if show_changed_runs { "  runs that it changed" } else { "" }
+    );
     for fault in Fault::ALL {
-        let bitten = if bites { format!("  {:>12}", total.bites[fault as usize]) } else { String::new() };
-        println!("{fault:>14} {:>12}{bitten}", total.summary.struck.times(fault));
+        let changed_runs = if show_changed_runs {
+            format!("  {:>12}", total.changed_runs[fault as usize])
+        } else {
+            String::new()
+        };
+        println!("{fault:>14} {:>12}{changed_runs}", total.summary.injected.times(fault));
     }
 }

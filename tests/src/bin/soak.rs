@@ -1,4 +1,6 @@
-//! Runs many tasks that lock many resources for a long time while nodes fail, and checks that nothing grows.
+//! The command-line program for the soak test, which looks for resource leaks while many tasks use locks and
+//! servers fail. It writes the samples to `soak.csv` and prints how much each metric grew. It exits with a
+//! failure status if a metric exceeded its limit or if keys remain on the servers.
 
 use std::{alloc::System, error::Error, fs, path::PathBuf, process::ExitCode, time::Duration};
 
@@ -11,31 +13,32 @@ use redlock_tests::{
     soak::{self, Growth, Plan, Report},
 };
 
-/// Runs many tasks that lock many resources for a long time while nodes fail, and checks that nothing grows.
+/// Runs many tasks that acquire locks while servers fail, and checks that memory, tasks and sockets do not
+/// leak.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// How long it takes
+    /// How long to run, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// How many tasks lock
+    /// The number of tasks that acquire locks concurrently
     #[arg(long, default_value_t = 1_000)]
     tasks: usize,
-    /// How many resources they choose from
+    /// The number of resource names that the tasks choose from
     #[arg(long, default_value_t = 10_000)]
     resources: usize,
-    /// How many servers there are
+    /// The number of Redis servers
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// Uses fred instead of redis-rs
+    /// Use fred instead of redis-rs
     #[arg(long)]
     fred: bool,
-    /// The seed of the run: a number, or `random`
+    /// The seed for all random choices: a number, or `random`
     #[arg(long, default_value = "0", value_parser = seed)]
     seed: u64,
-    /// Leaks a task with each lock, a defect that the check has to find
+    /// Leak a task for each acquired lock, a deliberate bug that the test must detect
     #[arg(long)]
     leak: bool,
-    /// Where soak.csv goes, the samples
+    /// The directory in which to write the samples, as soak.csv
     #[arg(long, default_value = "target/soak")]
     folder: PathBuf,
 }
@@ -71,7 +74,7 @@ fn run(arguments: &Arguments) -> Result<bool, Box<dyn Error>> {
     bar.finish_and_clear();
     fs::create_dir_all(&arguments.folder)?;
     let samples = arguments.folder.join("soak.csv");
-    fs::write(&samples, table(&report))?;
+    fs::write(&samples, to_csv(&report))?;
     println!("{} locks, {} failures, {} faults", report.locks, report.failures, report.faults);
     println!("{:>12} {:>9} {:>9}", "", "before", "after");
     let growths = soak::growths(&report.samples);
@@ -80,7 +83,7 @@ fn run(arguments: &Arguments) -> Result<bool, Box<dyn Error>> {
     Ok(growths.iter().all(Growth::is_flat) && report.keys_left == 0)
 }
 
-fn table(report: &Report) -> String {
+fn to_csv(report: &Report) -> String {
     let mut table =
         "seconds,memory_mib,heap_mib,tasks,sockets,descriptors,locks_per_s,failures_per_s\n".to_owned();
     for sample in &report.samples {
@@ -93,6 +96,6 @@ fn table(report: &Report) -> String {
     table
 }
 
-/// Counts the bytes in use.
+/// Wraps the system allocator to count the heap bytes in use. It sets no limit.
 #[global_allocator]
 static HEAP: Cap<System> = Cap::new(System, usize::MAX);

@@ -1,4 +1,7 @@
-//! Checks a history: does it violate what a lock guarantees?
+//! Checks the history of a chaos run for violations of the lock's guarantees. The checker first groups the
+//! entries into *holds*, each of which is one period during which a worker held a lock. For each resource, it
+//! then verifies that no holds overlap, that no increment of the record was lost, and that the fencing tokens
+//! are unique and in order.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -9,20 +12,22 @@ use std::{
 
 use super::history::{Entry, Event, Outcome};
 
-/// The result of a run.
+/// The statistics and violations that the checker found in a history.
 #[derive(Clone, Debug, Default)]
 pub struct Verdict {
-    /// Requests by outcome.
+    /// The number of requests that ended with each outcome.
     pub requests: BTreeMap<Outcome, u64>,
-    /// Locks that were acquired.
+    /// The number of locks that were acquired.
     pub holds: u64,
-    /// Records that were replaced while the lock was valid.
+    /// The number of writes to a record that finished while the lock was valid.
     pub writes: u64,
-    /// Records that were replaced after the lock's validity had ended. Only a fencing token prevents this.
+    /// The number of writes that finished after the lock had expired. They are not violations, because only a
+    /// store that checks fencing tokens could reject them.
     pub late: u64,
-    /// Holds whose worker was killed while it replaced the record: the record may have been replaced, or not.
+    /// The number of writes that may or may not have taken effect, because the worker was killed while
+    /// writing.
     pub uncertain: u64,
-    /// Violations: there should be none.
+    /// The violations that were found. Empty if the lock worked correctly.
     pub violations: Vec<Violation>,
 }
 
@@ -31,50 +36,51 @@ pub struct Verdict {
 pub enum Violation {
     /// Two workers relied on a lock at the same instant.
     Overlap {
-        /// The resource.
+        /// The index of the locked resource.
         resource: usize,
-        /// The holds.
+        /// The IDs of the two overlapping holds.
         holds: [u64; 2],
-        /// For how long.
+        /// How long the holds overlapped.
         by: Duration,
     },
-    /// A worker replaced a record under a valid lock, but had not read the last value written under a valid
-    /// lock.
+    /// An increment was lost: a worker wrote a record under a valid lock, but the value that it had read was
+    /// not the one that the previous holder wrote.
     LostUpdate {
-        /// The resource.
+        /// The index of the resource that guards the record.
         resource: usize,
-        /// The hold with the stale value.
+        /// The ID of the hold that read the stale value.
         hold: u64,
-        /// The value that it read.
+        /// The value that the worker read.
         read: u64,
-        /// The value that it should have read.
+        /// The value that the worker should have read.
         expected: u64,
     },
-    /// The record is not the last value that was written.
+    /// At the end of the run, a record does not contain the last value that was written to it.
     Record {
-        /// The resource.
+        /// The index of the resource that guards the record.
         resource: usize,
-        /// The record.
+        /// The value that the record contains.
         found: u64,
         /// The last value that was written.
         expected: u64,
     },
-    /// Two locks of a resource have the same fencing token.
+    /// Two holders of the same resource received the same fencing token.
     SameFence {
-        /// The resource.
+        /// The index of the locked resource.
         resource: usize,
-        /// The holds.
+        /// The IDs of the two holds.
         holds: [u64; 2],
-        /// The token.
+        /// The duplicated fencing token.
         fence: NonZeroU64,
     },
-    /// A lock was requested after another one had been acquired, and has no higher token.
+    /// A lock has a lower fencing token than an earlier lock, although it was requested after the earlier
+    /// lock had been acquired.
     FenceOrder {
-        /// The resource.
+        /// The index of the locked resource.
         resource: usize,
-        /// The holds, the earlier one first.
+        /// The IDs of the two holds, with the earlier hold first.
         holds: [u64; 2],
-        /// Their tokens.
+        /// The fencing tokens of the two holds, in the same order.
         fences: [NonZeroU64; 2],
     },
 }
@@ -102,12 +108,13 @@ impl fmt::Display for Violation {
     }
 }
 
+/// One period during which a worker held a lock, reconstructed from the history.
 #[derive(Clone, Debug)]
 struct Hold {
     number: u64,
     asked: Duration,
     won: Duration,
-    /// Until when the worker relied on it.
+    /// When the worker stopped relying on the lock, or when the lock expired if that was earlier.
     end: Duration,
     write: Option<Write>,
     fence: Option<NonZeroU64>,
@@ -118,11 +125,12 @@ struct Write {
     began: Duration,
     at: Duration,
     read: u64,
-    /// Whether the lock was valid afterwards. `None`: it is unknown whether the record was replaced.
+    /// Whether the lock was still valid after the write. `None` means that the worker never logged the end of
+    /// the write, so the record may or may not have changed.
     was_valid: Option<bool>,
 }
 
-/// Checks the histories of all workers, and the records at the end.
+/// Checks the merged history of all workers. `records` contains the final value of each resource's record.
 #[must_use]
 pub fn check<'a>(entries: impl IntoIterator<Item = &'a Entry>, records: &[u64]) -> Verdict {
     let mut verdict = Verdict::default();
@@ -158,50 +166,53 @@ pub fn check<'a>(entries: impl IntoIterator<Item = &'a Entry>, records: &[u64]) 
         by_resource[resource].push(hold);
     }
     for (resource, (mut holds, record)) in by_resource.into_iter().zip(records).enumerate() {
-        exclusion(&mut verdict, resource, &mut holds);
-        updates(&mut verdict, resource, &mut holds, *record);
-        fences(&mut verdict, resource, &holds);
+        check_exclusion(&mut verdict, resource, &mut holds);
+        check_updates(&mut verdict, resource, &mut holds, *record);
+        check_fences(&mut verdict, resource, &holds);
     }
     verdict
 }
 
-/// Checks that there are never two holds at the same instant.
-fn exclusion(verdict: &mut Verdict, resource: usize, holds: &mut [Hold]) {
+/// Reports each hold that began while an earlier hold of the same resource was still active.
+fn check_exclusion(verdict: &mut Verdict, resource: usize, holds: &mut [Hold]) {
     holds.sort_by_key(|hold| hold.won);
-    let mut longest: Option<&Hold> = None;
+    let mut ends_last: Option<&Hold> = None;
     for hold in holds.iter() {
-        if let Some(before) = longest
+        if let Some(before) = ends_last
             && hold.won < before.end.min(hold.end)
         {
             let by = before.end.min(hold.end) - hold.won;
             let holds = [before.number, hold.number];
             verdict.violations.push(Violation::Overlap { resource, holds, by });
         }
-        if longest.is_none_or(|before| before.end < hold.end) {
-            longest = Some(hold);
+        if ends_last.is_none_or(|before| before.end < hold.end) {
+            ends_last = Some(hold);
         }
     }
 }
 
-/// Checks that each write read the value of the write before, and that the record has the last one. Other
-/// writes may have come before a late write, and it may have overwritten them: the chain starts again after
-/// it.
-fn updates(verdict: &mut Verdict, resource: usize, holds: &mut [Hold], record: u64) {
+/// Checks that each writer read the value that the previous writer stored, and that the final value `record`
+/// comes from the last write.
+///
+/// A late write (which finished after its lock expired) can overwrite the updates of newer holders. The check
+/// therefore skips writes that were concurrent with a late write, and the next write after it.
+fn check_updates(verdict: &mut Verdict, resource: usize, holds: &mut [Hold], record: u64) {
     holds.sort_by_key(|hold| hold.write.map(|write| write.at));
     let late = |hold: &Hold| hold.write.filter(|write| write.was_valid == Some(false));
     let late: Vec<Write> = holds.iter().filter_map(late).collect();
-    // The possible values, and whether there may be other ones.
+    // `expected` lists the values that the record may contain now. There are several if a worker was killed
+    // while writing. `unsure` is set when a late write makes the value unpredictable.
     let (mut expected, mut unsure) = (vec![0], false);
     for hold in holds.iter() {
         let Some(Write { at, read, was_valid, .. }) = hold.write else { continue };
-        let fits = expected.contains(&read);
+        let read_is_expected = expected.contains(&read);
         unsure |= late.iter().any(|late| late.began <= at && at <= late.at);
         match was_valid {
             Some(true) => verdict.writes += 1,
             Some(false) => verdict.late += 1,
             None => verdict.uncertain += 1,
         }
-        if !fits && !unsure && was_valid == Some(true) {
+        if !read_is_expected && !unsure && was_valid == Some(true) {
             let expected = expected[0];
             let hold = hold.number;
             verdict.violations.push(Violation::LostUpdate { resource, hold, read, expected });
@@ -218,9 +229,9 @@ fn updates(verdict: &mut Verdict, resource: usize, holds: &mut [Hold], record: u
     }
 }
 
-/// Checks that fencing tokens are unique, and that a lock which was requested after another one had been
-/// acquired has the higher one.
-fn fences(verdict: &mut Verdict, resource: usize, holds: &[Hold]) {
+/// Checks that fencing tokens are unique, and that each lock has a higher token than all locks that were
+/// acquired before it was requested.
+fn check_fences(verdict: &mut Verdict, resource: usize, holds: &[Hold]) {
     let fenced = holds.iter().filter_map(|hold| hold.fence.map(|fence| (fence, hold)));
     let mut fenced: Vec<(NonZeroU64, &Hold)> = fenced.collect();
     fenced.sort_by_key(|(fence, hold)| (*fence, hold.won));
@@ -231,7 +242,8 @@ fn fences(verdict: &mut Verdict, resource: usize, holds: &[Hold]) {
             verdict.violations.push(Violation::SameFence { resource, holds, fence });
         }
     }
-    // Of the locks with higher tokens, the one that was acquired first.
+    // Visit the holds from the highest fencing token to the lowest, and remember the visited hold that was
+    // acquired earliest. If the current hold was requested after that, its token is too low.
     let mut first: Option<(NonZeroU64, &Hold)> = None;
     for (fence, hold) in fenced.into_iter().rev() {
         if let Some((higher, before)) = first
@@ -254,7 +266,8 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// A hold from `won` to `over`, valid until `until`, that writes the successor of `read` at `wrote`.
+    /// Builds the entries of a lock that is acquired at `won`, expires at `until` and is released at `over`.
+    /// The worker writes `read + 1` at `wrote`. All times are in milliseconds.
     fn hold(number: u64, won: u64, until: u64, over: u64, wrote: u64, read: u64) -> Vec<Entry> {
         let entry = |at, event| Entry { at: ms(at), hold: number, event };
         vec![
@@ -270,55 +283,55 @@ mod tests {
     }
 
     #[test]
-    fn holds_one_after_the_other_are_no_violation() {
+    fn consecutive_holds_are_not_a_violation() {
         let verdict = checked(&[hold(1, 0, 100, 50, 40, 0), hold(2, 51, 150, 140, 60, 1)], 2);
         assert_eq!(verdict.violations, []);
         assert_eq!((verdict.holds, verdict.writes, verdict.late), (2, 2, 0));
     }
 
     #[test]
-    fn two_holds_at_once_are_an_overlap() {
+    fn simultaneous_holds_are_reported_as_an_overlap() {
         let verdict = checked(&[hold(1, 0, 100, 90, 40, 0), hold(2, 60, 150, 140, 95, 1)], 2);
         let overlap = Violation::Overlap { resource: 0, holds: [1, 2], by: ms(30) };
         assert_eq!(verdict.violations, [overlap]);
     }
 
     #[test]
-    fn a_long_hold_overlaps_with_each_of_several_short_ones() {
+    fn every_overlap_with_a_long_hold_is_reported() {
         let holds =
             [hold(1, 0, 900, 900, 10, 0), hold(2, 100, 150, 140, 110, 1), hold(3, 300, 400, 390, 310, 2)];
         assert_eq!(checked(&holds, 3).violations.len(), 2);
     }
 
     #[test]
-    fn a_hold_ends_with_its_validity() {
+    fn expired_lock_does_not_overlap_with_the_next_holder() {
         let verdict = checked(&[hold(1, 0, 100, 500, 40, 0), hold(2, 101, 200, 190, 110, 1)], 2);
         assert_eq!(verdict.violations, []);
     }
 
     #[test]
-    fn an_extended_hold_ends_with_its_longer_validity() {
+    fn overlap_check_uses_the_extended_expiry() {
         let mut first = hold(1, 0, 100, 300, 40, 0);
         first.insert(1, Entry { at: ms(20), hold: 1, event: Event::Until { until: ms(300) } });
         assert_eq!(checked(&[first, hold(2, 101, 200, 190, 110, 1)], 2).violations.len(), 1);
     }
 
     #[test]
-    fn an_update_that_the_next_hold_did_not_read_is_lost() {
+    fn stale_read_is_reported_as_a_lost_update() {
         let verdict = checked(&[hold(1, 0, 100, 50, 40, 0), hold(2, 51, 150, 140, 60, 0)], 1);
         let lost = Violation::LostUpdate { resource: 0, hold: 2, read: 0, expected: 1 };
         assert_eq!(verdict.violations, [lost]);
     }
 
     #[test]
-    fn a_record_that_was_reset_is_a_violation() {
+    fn wrong_final_record_value_is_a_violation() {
         let verdict = checked(&[hold(1, 0, 100, 50, 40, 0)], 0);
         assert_eq!(verdict.violations, [Violation::Record { resource: 0, found: 0, expected: 1 }]);
     }
 
     #[test]
-    fn a_late_write_is_counted_and_excuses_what_it_overwrote() {
-        // Acquires the lock first, is stopped, and writes after the others.
+    fn write_after_expiry_counts_as_late_not_as_a_violation() {
+        // Hold 1 acquires the lock first, but stalls past its expiry and overwrites the update of hold 2.
         let late = hold(1, 0, 100, 400, 390, 0);
         let verdict = checked(&[late, hold(2, 110, 200, 190, 120, 0), hold(3, 401, 500, 490, 410, 1)], 2);
         assert_eq!(verdict.violations, []);
@@ -326,13 +339,13 @@ mod tests {
     }
 
     #[test]
-    fn a_late_write_excuses_nothing_that_came_before_it() {
+    fn late_write_does_not_hide_an_earlier_lost_update() {
         let holds = [hold(1, 0, 100, 50, 40, 0), hold(2, 51, 99, 90, 60, 0), hold(3, 100, 110, 300, 290, 1)];
         assert_eq!(checked(&holds, 2).violations.len(), 1);
     }
 
     #[test]
-    fn a_worker_that_was_killed_may_have_written_or_not() {
+    fn write_of_a_killed_worker_may_or_may_not_take_effect() {
         let mut killed = hold(1, 0, 100, 50, 40, 0);
         killed.truncate(2);
         for (read, record) in [(0, 1), (1, 2)] {
@@ -343,32 +356,37 @@ mod tests {
         assert_eq!(checked(&[killed, hold(2, 101, 200, 190, 110, 5)], 6).violations.len(), 1);
     }
 
-    /// A lock with a fencing token, from the request to the end.
+    /// Builds the entries of a lock with the fencing token `fence` that is requested at `asked`, acquired at
+    /// `won` and released at `over`. All times are in milliseconds.
     fn fenced(number: u64, asked: u64, won: u64, over: u64, fence: u64) -> Vec<Entry> {
         let (fence, since, until) = (NonZeroU64::new(fence), ms(asked), ms(over));
         let won = Entry { at: ms(won), hold: number, event: Event::Won { resource: 0, since, until, fence } };
         vec![won, Entry { at: ms(over), hold: number, event: Event::Over }]
     }
 
-    fn found_in(holds: &[Vec<Entry>]) -> Vec<Violation> {
+    fn violations_in(holds: &[Vec<Entry>]) -> Vec<Violation> {
         checked(holds, 0).violations
     }
 
+    /// The fencing tokens of concurrent requests may be in either order.
     #[test]
-    fn tokens_that_rise_are_no_violation_and_those_of_requests_at_the_same_time_have_no_order() {
+    fn increasing_or_concurrent_fencing_tokens_are_accepted() {
         let rise = [fenced(1, 0, 5, 10, 7), fenced(2, 3, 15, 20, 8), fenced(3, 16, 30, 40, 90)];
-        assert_eq!(found_in(&rise), []);
-        // The second was requested before the first had it.
-        assert_eq!(found_in(&[fenced(1, 0, 5, 10, 8), fenced(2, 3, 15, 20, 7)]), []);
+        assert_eq!(violations_in(&rise), []);
+        // The second lock was requested before the first was acquired, so its fencing token may be lower.
+        assert_eq!(violations_in(&[fenced(1, 0, 5, 10, 8), fenced(2, 3, 15, 20, 7)]), []);
     }
 
     #[test]
-    fn a_lower_token_of_a_later_request_is_found_and_so_is_one_that_appears_twice() {
+    fn decreasing_and_duplicate_fencing_tokens_are_reported() {
         let [seven, eight, nine] = [7, 8, 9].map(|token| NonZeroU64::new(token).unwrap());
         let lower = [fenced(1, 0, 5, 10, 9), fenced(2, 3, 15, 20, 10), fenced(3, 30, 35, 40, 8)];
         let order = |holds, fences| Violation::FenceOrder { resource: 0, holds, fences };
-        assert_eq!(found_in(&lower), [order([1, 3], [nine, eight])]);
+        assert_eq!(violations_in(&lower), [order([1, 3], [nine, eight])]);
         let twice = [fenced(1, 0, 5, 10, 7), fenced(2, 3, 15, 20, 7)];
-        assert_eq!(found_in(&twice), [Violation::SameFence { resource: 0, holds: [1, 2], fence: seven }]);
+        assert_eq!(
+            violations_in(&twice),
+            [Violation::SameFence { resource: 0, holds: [1, 2], fence: seven }]
+        );
     }
 }

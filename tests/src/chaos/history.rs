@@ -1,4 +1,6 @@
-//! The history of a run: every worker records each of its actions as a line.
+//! Reads and writes histories, the logs from which the checker reconstructs a chaos run. Each worker appends
+//! one line of JSON to its own file for every action. The timestamps come from a clock that all processes
+//! share, so the files can be merged into one timeline.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -11,14 +13,15 @@ use std::{
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// One line.
+/// One line of a worker's history.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The time, on the clock that all processes of the machine share.
+    /// When the event happened, on the clock that all processes of the machine share.
     pub at: Duration,
-    /// The number of its hold, which is unique in a run; 0 for none.
+    /// The ID of the hold that the event belongs to. A hold is one call to acquire a lock and everything that
+    /// the worker then does under that lock. IDs are unique within a run.
     pub hold: u64,
-    /// The event.
+    /// What the worker did.
     pub event: Event,
 }
 
@@ -26,23 +29,24 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub enum Event {
-    /// A request has ended.
+    /// A request that started at `since` has finished. `failed` lists the nodes that returned an error or
+    /// replied too late.
     Asked { what: Verb, since: Duration, outcome: Outcome, failed: Vec<usize> },
-    /// A lock was acquired, which was requested then. It is valid until then, or longer.
+    /// The worker acquired a lock that it requested at `since`. The lock is valid at least until `until`.
     Won { resource: usize, since: Duration, until: Duration, fence: Option<NonZeroU64> },
-    /// The lock is valid until then, or longer.
+    /// The worker checked its lease again, and the lock is now valid at least until `until`.
     Until { until: Duration },
-    /// The record was read, and is about to be replaced by the next number.
+    /// The worker is about to write `read + 1` to the record, from which it read `read` earlier.
     Writing { read: u64 },
-    /// It has been replaced; and whether the lock was still valid afterwards.
+    /// The worker wrote the record. `was_valid` says whether the lock was still valid after the write.
     Wrote { was_valid: bool },
-    /// It was not replaced: too little validity was left.
+    /// The worker left the record unchanged, because the lock was about to expire.
     Kept,
-    /// From now on the worker does not rely on the lock.
+    /// The worker no longer relies on the lock.
     Over,
 }
 
-/// A request to the lock manager.
+/// The kind of request that a worker made to the lock manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub enum Verb {
@@ -51,7 +55,8 @@ pub enum Verb {
     Unlock,
 }
 
-/// The outcome of a request.
+/// The outcome of a request. `Done` means success, and `Gone` means that an unlock found the lock no longer
+/// held. The other variants stand for errors of the lock manager.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[allow(missing_docs)]
 pub enum Outcome {
@@ -68,27 +73,27 @@ pub enum Outcome {
 pub(super) struct History(File);
 
 impl History {
-    /// Opens the file of a worker, to append to it.
+    /// Opens a worker's history for appending, so that a restarted worker continues the same file.
     pub(super) fn open(folder: &Path, worker: usize) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(path(folder, worker))?;
         Ok(Self(file))
     }
 
-    /// Writes a line that survives even if the process is killed immediately afterwards.
-    pub(super) fn note(&mut self, hold: u64, event: Event) -> io::Result<()> {
-        self.note_at(now(), hold, event)
+    /// Logs `event` with the current time. The write is unbuffered, so the entry survives even if the process
+    /// is killed immediately afterwards.
+    pub(super) fn log(&mut self, hold: u64, event: Event) -> io::Result<()> {
+        self.log_at(now(), hold, event)
     }
 
-    /// As [`History::note`], for an earlier time.
-    pub(super) fn note_at(&mut self, at: Duration, hold: u64, event: Event) -> io::Result<()> {
+    /// Logs `event` with the timestamp `at`.
+    pub(super) fn log_at(&mut self, at: Duration, hold: u64, event: Event) -> io::Result<()> {
         let mut line = serde_json::to_vec(&Entry { at, hold, event })?;
         line.push(b'\n');
         self.0.write_all(&line)
     }
 }
 
-/// Reads the history of a worker. The last line is left out if it is incomplete, because the worker was
-/// killed.
+/// Reads a worker's history. Ignores an incomplete last line, which a killed worker may leave behind.
 pub(super) fn read(folder: &Path, worker: usize) -> io::Result<Vec<Entry>> {
     let text = fs::read_to_string(path(folder, worker))?;
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
@@ -99,7 +104,8 @@ fn path(folder: &Path, worker: usize) -> PathBuf {
     folder.join(format!("worker-{worker}.jsonl"))
 }
 
-/// The clock of the machine, which also counts suspended time.
+/// Returns the time since boot, including any time that the machine was suspended. Unlike an `Instant`, this
+/// value can be compared between processes.
 pub(crate) fn now() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))

@@ -1,4 +1,6 @@
-//! Injects faults into a run: into real servers, the network in front of them, and the workers.
+//! The nemesis injects faults into the servers, the network and the worker processes of a chaos run. It
+//! repeatedly picks a fault and random targets, keeps the fault active for a random time, and then removes
+//! it. The soak test uses the same nemesis.
 
 use std::{
     fmt,
@@ -13,49 +15,50 @@ use rand::{RngExt, rngs::ChaCha8Rng, seq::SliceRandom};
 
 use super::{Fleet, history::now};
 use crate::{
-    proxy::Then,
+    proxy::AfterDrop,
     server::{ReservedPort, Server},
 };
 
-/// A fault.
+/// A kind of failure that the nemesis can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A node is killed (kill -9), and restarts with its data.
+    /// A server is killed with SIGKILL, and later restarts with its data.
     KillNode,
-    /// A node is stopped (SIGSTOP) and resumed; the kernel buffers what it is sent meanwhile.
+    /// A server is paused with SIGSTOP, and later resumed. The kernel buffers requests in the meantime.
     StopNode,
-    /// A node does not reply for a while (CLIENT PAUSE).
+    /// A server stops processing commands for a while (`CLIENT PAUSE`).
     Pause,
-    /// Replies are late.
+    /// The proxy delays a server's replies.
     Delay,
-    /// Connections are cut.
+    /// The proxy closes all connections to a server. Clients can reconnect at once.
     Cut,
-    /// Connections are cut, and no new ones are accepted for a while.
+    /// The proxy closes all connections to a server, and refuses new connections for a while.
     Refuse,
-    /// Nothing passes for a while, and then it arrives late.
+    /// The proxy buffers all traffic in both directions for a while, and then delivers it.
     Hold,
-    /// Replies are lost.
+    /// A server executes a few requests, but the proxy drops the replies and closes the connection.
     Eat,
-    /// A node is out of memory.
+    /// A server rejects writes because it is out of memory.
     Memory,
-    /// A node is a read-only replica.
+    /// A server becomes a read-only replica.
     ReadOnly,
-    /// A node requires a password.
+    /// A server starts to require a password that the clients do not have.
     Password,
-    /// A node runs a script that does not end.
+    /// A server runs an endless script, and replies to other requests with BUSY.
     Busy,
-    /// A worker is killed (kill -9) and replaced.
+    /// A worker is killed with SIGKILL and started again.
     KillWorker,
-    /// A worker is stopped (SIGSTOP) and resumed.
+    /// A worker is paused with SIGSTOP, and later resumed.
     StopWorker,
-    /// All data of all nodes is flushed. Breaks an assumption of the lock.
+    /// All servers lose their data (`FLUSHALL`). Redlock cannot guarantee mutual exclusion under this fault.
     Flush,
-    /// A majority of the nodes restarts without its data. Breaks an assumption of the lock.
+    /// A majority of the servers restart without their data. The workers do not use the restart guard, so
+    /// this fault can break mutual exclusion.
     RestartEmpty,
 }
 
 impl Fault {
-    /// All faults.
+    /// Every kind of fault, including the two that can break mutual exclusion.
     pub const ALL: [Self; 16] = [
         Self::KillNode,
         Self::StopNode,
@@ -75,19 +78,20 @@ impl Fault {
         Self::RestartEmpty,
     ];
 
-    /// All faults that a lock has to survive.
+    /// Returns the faults under which the lock must still guarantee mutual exclusion.
     #[must_use]
     pub fn survivable() -> Vec<Self> {
-        Self::ALL.into_iter().filter(|fault| !fault.breaks()).collect()
+        Self::ALL.into_iter().filter(|fault| !fault.breaks_assumptions()).collect()
     }
 
-    /// Whether it breaks an assumption of the lock, so that two workers may hold one.
+    /// Returns `true` if the fault violates Redlock's assumptions, so that two workers may hold the same
+    /// lock.
     #[must_use]
-    pub fn breaks(self) -> bool {
+    pub fn breaks_assumptions(self) -> bool {
         matches!(self, Self::Flush | Self::RestartEmpty)
     }
 
-    /// Its name on the command line.
+    /// Returns the name that selects this fault in the `--faults` option.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -117,8 +121,8 @@ impl fmt::Display for Fault {
     }
 }
 
-/// The faults of a list of names, separated by commas: `all` are those that a lock survives, and `-name`
-/// removes one.
+/// The value of the `--faults` option, parsed from a comma-separated list of fault names. In the list, `all`
+/// selects every survivable fault, `none` clears the selection, and `-name` removes one fault.
 #[derive(Clone, Debug)]
 pub struct Faults(pub Vec<Fault>);
 
@@ -137,8 +141,8 @@ impl FromStr for Faults {
                 ("all", _) => faults = Fault::survivable(),
                 ("none", _) => faults.clear(),
                 (_, Some(name)) => {
-                    let taken = known(name)?;
-                    faults.retain(|fault| *fault != taken);
+                    let excluded = known(name)?;
+                    faults.retain(|fault| *fault != excluded);
                 }
                 (name, None) => faults.push(known(name)?),
             }
@@ -147,44 +151,47 @@ impl FromStr for Faults {
     }
 }
 
-/// A fault that struck.
+/// Describes when and where the nemesis injected one fault.
 #[derive(Clone, Debug)]
-pub struct Strike {
-    /// The fault.
+pub struct InjectedFault {
+    /// The kind of fault.
     pub fault: Fault,
-    /// Its start, on the clock of the histories.
+    /// When the fault began, on the same clock as the workers' histories.
     pub from: Duration,
-    /// Its end.
+    /// When the fault was removed.
     pub to: Duration,
-    /// The nodes that it struck.
+    /// The indices of the affected nodes. Empty if the target was a worker.
     pub nodes: Vec<usize>,
-    /// The worker that it struck.
+    /// The index of the affected worker, if the target was a worker.
     pub worker: Option<usize>,
 }
 
-/// Injects one fault after the other until the end, and passes each on. The last one is ended properly.
+/// Injects faults one at a time until `end`, and calls `on_injected` after removing each one. The faults are
+/// taken from a shuffled list, so every kind occurs once before any kind repeats. A fault that is active at
+/// `end` runs its full length, so no fault is active when this function returns.
 pub(crate) fn inject(
     fleet: &Fleet,
     mut rng: ChaCha8Rng,
     faults: &[Fault],
     end: Instant,
-    mut struck: impl FnMut(Strike),
+    mut on_injected: impl FnMut(InjectedFault),
 ) {
-    let mut bag: Vec<Fault> = Vec::new();
+    let mut remaining: Vec<Fault> = Vec::new();
     while Instant::now() < end && !faults.is_empty() {
-        if bag.is_empty() {
-            bag = faults.to_vec();
-            bag.shuffle(&mut rng);
+        if remaining.is_empty() {
+            remaining = faults.to_vec();
+            remaining.shuffle(&mut rng);
         }
-        let Some(fault) = bag.pop() else { continue };
-        struck(strike(fleet, &mut rng, fault));
+        let Some(fault) = remaining.pop() else { continue };
+        on_injected(inject_one(fleet, &mut rng, fault));
         thread::sleep(Duration::from_millis(rng.random_range(0..600)));
     }
 }
 
-fn strike(fleet: &Fleet, rng: &mut ChaCha8Rng, fault: Fault) -> Strike {
-    let mut strike =
-        Strike { fault, from: Duration::ZERO, to: Duration::ZERO, nodes: Vec::new(), worker: None };
+/// Applies `fault` to random targets, waits for a random time, and removes the fault again.
+fn inject_one(fleet: &Fleet, rng: &mut ChaCha8Rng, fault: Fault) -> InjectedFault {
+    let mut injection =
+        InjectedFault { fault, from: Duration::ZERO, to: Duration::ZERO, nodes: Vec::new(), worker: None };
     let length = Duration::from_millis(match fault {
         Fault::Busy => rng.random_range(50..400),
         _ if rng.random_bool(0.2) => rng.random_range(1_000..5_000),
@@ -193,22 +200,22 @@ fn strike(fleet: &Fleet, rng: &mut ChaCha8Rng, fault: Fault) -> Strike {
     match fault {
         Fault::KillWorker | Fault::StopWorker => {
             let number = rng.random_range(0..fleet.workers.len());
-            strike.worker = Some(number);
+            injection.worker = Some(number);
             let mut worker = fleet.worker(number);
-            strike.from = now();
+            injection.from = now();
             if fault == Fault::KillWorker {
                 worker.kill();
                 thread::sleep(length / 10);
                 worker.start();
             } else if worker.stop() {
                 thread::sleep(length);
-                worker.go_on();
+                worker.resume();
             }
         }
         _ => {
             let number = fleet.nodes.len();
             let minority = (number - 1) / 2;
-            let struck = match rng.random_range(0..100) {
+            let target_count = match rng.random_range(0..100) {
                 _ if fault == Fault::Flush => number,
                 _ if fault == Fault::RestartEmpty => number - minority,
                 0..60 => 1,
@@ -217,32 +224,32 @@ fn strike(fleet: &Fleet, rng: &mut ChaCha8Rng, fault: Fault) -> Strike {
             };
             let mut nodes: Vec<usize> = (0..number).collect();
             nodes.shuffle(rng);
-            nodes.truncate(struck);
-            // In the same order everywhere, so that there is no deadlock.
+            nodes.truncate(target_count);
+            // Every nemesis thread locks the nodes' mutexes in ascending order, which prevents deadlocks.
             nodes.sort_unstable();
             let mut held: Vec<_> = nodes.iter().map(|node| fleet.node(*node)).collect();
-            strike.from = now();
+            injection.from = now();
             let undo: Vec<_> = held.iter_mut().map(|node| node.begin(fault, length)).collect();
             thread::sleep(length);
             for (node, undo) in held.iter_mut().zip(undo) {
                 node.end(fault, undo);
             }
-            strike.nodes = nodes;
+            injection.nodes = nodes;
         }
     }
-    strike.to = now();
-    strike
+    injection.to = now();
+    injection
 }
 
-/// The resources that a fault needs while it lasts.
-enum Lasting {
+/// A port or connection that must be kept open for as long as a fault is active.
+enum FaultResources {
     Nothing,
     Master { _port: ReservedPort },
     Script { _connection: io::Result<TcpStream> },
 }
 
 impl super::Node {
-    fn begin(&mut self, fault: Fault, length: Duration) -> Lasting {
+    fn begin(&mut self, fault: Fault, length: Duration) -> FaultResources {
         let Self { server, proxy } = self;
         match fault {
             Fault::KillNode => server.kill(),
@@ -254,28 +261,29 @@ impl super::Node {
             Fault::Cut => proxy.cut(),
             Fault::Refuse => proxy.refuse(),
             Fault::Hold => proxy.hold(),
-            Fault::Eat => proxy.eat_replies(OF_REQUESTS, 8, Then::Cut),
+            Fault::Eat => proxy.drop_replies(LOCK_TOKEN_PREFIX, 8, AfterDrop::Cut),
             Fault::Memory => server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]),
             Fault::ReadOnly => {
-                // A master that never replies: so the data stays.
+                // Replicate from a port where no master replies. The server becomes read-only but never
+                // synchronizes, so it keeps its data.
                 let port = ReservedPort::new();
                 server.command::<()>(&["REPLICAOF", "127.0.0.1", &port.number().to_string()]);
-                return Lasting::Master { _port: port };
+                return FaultResources::Master { _port: port };
             }
             Fault::Password => {
                 server.set_password("secret");
-                // Open connections stay authenticated.
+                // Setting a password does not affect open connections, so force the clients to reconnect.
                 proxy.cut();
             }
-            Fault::Busy => return Lasting::Script { _connection: endless_script(server) },
+            Fault::Busy => return FaultResources::Script { _connection: endless_script(server) },
             Fault::Flush => server.command::<()>(&["FLUSHALL"]),
             Fault::RestartEmpty => server.restart_empty(),
             Fault::KillWorker | Fault::StopWorker => {}
         }
-        Lasting::Nothing
+        FaultResources::Nothing
     }
 
-    fn end(&mut self, fault: Fault, lasting: Lasting) {
+    fn end(&mut self, fault: Fault, resources: FaultResources) {
         let Self { server, proxy } = self;
         match fault {
             Fault::KillNode => server.restart(),
@@ -283,18 +291,18 @@ impl super::Node {
             Fault::Delay => proxy.delay_replies(Duration::ZERO),
             Fault::Refuse => proxy.accept(),
             Fault::Hold => proxy.release(),
-            Fault::Eat => proxy.eat_replies(OF_REQUESTS, 0, Then::Cut),
+            Fault::Eat => proxy.drop_replies(LOCK_TOKEN_PREFIX, 0, AfterDrop::Cut),
             Fault::Memory => server.command::<()>(&["CONFIG", "SET", "maxmemory", "0"]),
             Fault::ReadOnly => server.command::<()>(&["REPLICAOF", "NO", "ONE"]),
             Fault::Password => server.set_password(""),
             Fault::Busy => {
-                // The script may not have begun yet.
+                // `SCRIPT KILL` fails if the server has not started the script yet, so retry.
                 let killed = (0..100).any(|_| {
                     let killed = server.try_command::<String>(&["SCRIPT", "KILL"]);
                     thread::sleep(Duration::from_millis(10));
                     killed.is_ok()
                 });
-                assert!(killed, "no script to kill");
+                assert!(killed, "the server never started the endless script");
             }
             Fault::Pause
             | Fault::Cut
@@ -303,14 +311,15 @@ impl super::Node {
             | Fault::KillWorker
             | Fault::StopWorker => {}
         }
-        drop(lasting);
+        drop(resources);
     }
 }
 
-/// In each request: the length of its token.
-const OF_REQUESTS: &str = "$40\r\n";
+/// The RESP length prefix of a 40-character lock token. The proxy looks for this text to distinguish lock
+/// requests from other commands.
+const LOCK_TOKEN_PREFIX: &str = "$40\r\n";
 
-/// Makes a node run a script that ends when it is killed.
+/// Starts an infinite Lua loop on `server`, which blocks the server until it receives `SCRIPT KILL`.
 fn endless_script(server: &Server) -> io::Result<TcpStream> {
     let mut connection = TcpStream::connect(server.address())?;
     connection.write_all(b"EVAL \"while true do end\" 0\r\n")?;

@@ -1,12 +1,14 @@
-//! The records that the locks guard: a number for each resource, in a file that any process can replace.
+//! Stores the records, the shared data that the locks protect in a chaos run. Each resource has one record, a
+//! file that contains a counter. Any process can overwrite the file at any time, so increments are lost if
+//! the lock fails to provide mutual exclusion.
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// Creates a record with the number 0.
-pub(super) fn make(folder: &Path, resource: usize) -> io::Result<()> {
+/// Creates the record of `resource` with its counter at 0.
+pub(super) fn create(folder: &Path, resource: usize) -> io::Result<()> {
     fs::write(path(folder, resource), "0")
 }
 
@@ -14,11 +16,12 @@ pub(super) fn read(folder: &Path, resource: usize) -> io::Result<u64> {
     fs::read_to_string(path(folder, resource))?.parse().map_err(io::Error::other)
 }
 
-/// Replaces it atomically: no process ever reads half a number.
+/// Sets the record of `resource` to `number`. The new value is written to a temporary file and renamed into
+/// place, so that readers never see a partial write.
 pub(super) fn write(folder: &Path, resource: usize, worker: usize, number: u64) -> io::Result<()> {
-    let draft = folder.join(format!("draft-{worker}"));
-    fs::write(&draft, number.to_string())?;
-    fs::rename(draft, path(folder, resource))
+    let temporary = folder.join(format!("draft-{worker}"));
+    fs::write(&temporary, number.to_string())?;
+    fs::rename(temporary, path(folder, resource))
 }
 
 fn path(folder: &Path, resource: usize) -> PathBuf {

@@ -1,4 +1,7 @@
-//! Checks the tokens as they come.
+//! Checks fencing tokens while the fencing stress test is running. A client calls `Judge::begin` before it
+//! requests a lock, and `Judge::complete` once it has acquired the lock. The judge reports a violation if the
+//! new fencing token was already used for the resource, or is not higher than every token that was known when
+//! the request began.
 
 use std::{
     collections::HashMap,
@@ -7,7 +10,7 @@ use std::{
     time::Instant,
 };
 
-/// The tokens of all locks, and what is wrong with them.
+/// Records the fencing token of every acquired lock, and detects duplicate and out-of-order tokens.
 #[derive(Debug, Default)]
 pub struct Judge {
     state: Mutex<State>,
@@ -15,52 +18,56 @@ pub struct Judge {
 
 #[derive(Debug, Default)]
 struct State {
-    /// For each resource and token, the client.
+    /// Maps each resource and fencing token to the client that received the token.
     tokens: HashMap<(&'static str, u64), usize>,
-    /// For each resource, the highest token of a lock that was won.
+    /// The highest fencing token so far for each resource.
     highest: HashMap<&'static str, u64>,
-    /// For each resource, the token of the lock that was won last, and until when it is valid.
+    /// The fencing token and expiry of each resource's most recent lock, until that lock is released. Used to
+    /// count overlapping locks.
     held: HashMap<&'static str, (u64, Instant)>,
-    /// For each resource, how many locks there were.
+    /// How many times each resource has been locked.
     wins: HashMap<&'static str, u64>,
     acquires: u64,
     overlaps: u64,
     violations: Vec<Violation>,
 }
 
-/// What tokens never do.
+/// A violation of the guarantees of fencing tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// Two locks have the same token.
+    /// Two locks on the same resource received the same fencing token.
     Twice {
-        /// The resource.
+        /// The name of the locked resource.
         resource: &'static str,
-        /// The token.
+        /// The duplicated fencing token.
         token: u64,
-        /// The clients.
+        /// The two clients that received the token.
         clients: [usize; 2],
     },
-    /// A lock that was requested after another one was won has no higher token.
+    /// A lock's fencing token is not higher than the token of a lock that was acquired before it was
+    /// requested.
     Order {
-        /// The client.
+        /// The client that acquired the later lock.
         client: usize,
-        /// The resources.
+        /// The resources of the later lock.
         resources: &'static [&'static str],
-        /// Its token.
+        /// The fencing token of the later lock.
         token: u64,
-        /// That of the lock before.
+        /// The highest fencing token of these resources at the time when the later lock was requested.
         before: u64,
     },
 }
 
 impl Judge {
-    /// Before a request. Returns the highest token of a lock on one of the resources that was won before.
+    /// Returns the highest fencing token so far for any of `resources`, or 0 if there is none. Call this
+    /// before requesting a lock, and pass the result to `complete`.
     pub(super) fn begin(&self, resources: &'static [&'static str]) -> u64 {
         let state = self.state();
         resources.iter().filter_map(|resource| state.highest.get(resource)).max().copied().unwrap_or(0)
     }
 
-    /// After a request that began then and has won.
+    /// Records that `client` acquired a lock with the fencing token `token`, valid until `until`, and checks
+    /// the token. `before` is the value that `begin` returned for this request.
     pub(super) fn complete(
         &self,
         client: usize,
@@ -87,8 +94,9 @@ impl Judge {
         }
     }
 
-    /// Before a lock is given back.
-    pub(super) fn over(&self, resources: &'static [&'static str], token: u64) {
+    /// Records that the lock with the fencing token `token` is about to be released, so that the next lock
+    /// does not count as an overlap.
+    pub(super) fn release(&self, resources: &'static [&'static str], token: u64) {
         let mut state = self.state();
         for resource in resources {
             if state.held.get(resource).is_some_and(|(last, _)| *last == token) {
@@ -97,7 +105,7 @@ impl Judge {
         }
     }
 
-    /// For each resource, how many locks were won.
+    /// Returns how many times each resource has been locked.
     pub(super) fn wins(&self) -> HashMap<&'static str, u64> {
         self.state().wins.clone()
     }
@@ -106,7 +114,8 @@ impl Judge {
         !self.state().violations.is_empty()
     }
 
-    /// How many locks there were, how many of them while another one was still held, and what is wrong.
+    /// Returns the number of acquired locks, the number of overlaps with a lock that was still held, and the
+    /// violations.
     pub(super) fn verdict(&self) -> (u64, u64, Vec<Violation>) {
         let state = self.state();
         (state.acquires, state.overlaps, state.violations.clone())
@@ -138,19 +147,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_twice_and_a_token_out_of_order_are_violations() {
+    fn duplicate_and_out_of_order_fencing_tokens_are_violations() {
         let (x, both): (&[&str], &[&str]) = (&["x"], &["x", "y"]);
         let judge = Judge::default();
-        let complete = |client, resources, begun, token| {
-            judge.complete(client, resources, begun, token, Instant::now());
+        let complete = |client, resources, highest_before, token| {
+            judge.complete(client, resources, highest_before, token, Instant::now());
         };
         let (first, second) = (judge.begin(x), judge.begin(both));
         complete(1, x, first, 7);
         complete(2, both, second, 5);
-        assert!(!judge.has_violations(), "they were requested at the same time");
+        assert!(!judge.has_violations(), "concurrent requests may receive tokens in either order");
         assert_eq!([judge.begin(x), judge.begin(&["y"])], [7, 5]);
-        let begun = judge.begin(both);
-        complete(3, both, begun, 6);
+        let highest_before = judge.begin(both);
+        complete(3, both, highest_before, 6);
         complete(4, &["y"], 0, 6);
         let (acquires, _, violations) = judge.verdict();
         assert_eq!(acquires, 4);

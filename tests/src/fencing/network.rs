@@ -1,4 +1,6 @@
-//! The way to a server: requests and replies are lost, late or sent twice.
+//! Simulates an unreliable network between a client and a server in the fencing stress test. `FaultyNetwork`
+//! wraps a backend, and randomly drops or delays its requests and replies. It also sends some fencing
+//! requests a second time, after a delay.
 
 use std::{
     sync::{
@@ -15,27 +17,28 @@ use redlock_core::{
     Raise, Release, ReleaseReply, ServerInfo,
 };
 
-use super::{World, scripts::Scripts};
+use super::{RunState, scripts::BuggyNode};
 
-/// What a network has done to requests.
+/// Counts the network faults that were injected during a run, and the raise requests that the clients sent.
 #[derive(Debug, Default)]
 pub struct Counts {
-    /// Requests that were not sent.
+    /// The number of requests that were dropped before they reached the server.
     pub lost_requests: AtomicU64,
-    /// Requests that were sent late.
+    /// The number of requests that were delayed.
     pub late_requests: AtomicU64,
-    /// Replies that were dropped.
+    /// The number of replies that were dropped after the server had executed the request.
     pub lost_replies: AtomicU64,
-    /// Replies that were late.
+    /// The number of replies that were delayed.
     pub late_replies: AtomicU64,
-    /// Requests that were sent once more, later.
+    /// The number of requests that were sent a second time.
     pub repeats: AtomicU64,
-    /// Requests for a second trip: to raise counters.
+    /// The number of requests that raised a server's counter to a new lock's fencing token, in the extra
+    /// round trip of an acquire. Raises that also extend a lock are not counted.
     pub raises: AtomicU64,
 }
 
 impl Counts {
-    pub(super) fn copy(&self) -> Self {
+    pub(super) fn snapshot(&self) -> Self {
         let copy = |count: &AtomicU64| AtomicU64::new(count.load(Ordering::Relaxed));
         Self {
             lost_requests: copy(&self.lost_requests),
@@ -48,16 +51,16 @@ impl Counts {
     }
 }
 
-/// A client's way to a server.
+/// A backend that injects random network faults between one client and one server.
 #[derive(Debug)]
-pub(super) struct Wire {
-    node: Arc<Scripts>,
-    world: Arc<World>,
+pub(super) struct FaultyNetwork {
+    node: Arc<BuggyNode>,
+    state: Arc<RunState>,
     rng: Mutex<ChaCha8Rng>,
 }
 
-/// What happens to a request.
-struct Fate {
+/// The faults that were randomly chosen for one request.
+struct RequestFaults {
     request_is_lost: bool,
     request_is_late_by: Duration,
     reply_is_lost: bool,
@@ -65,18 +68,18 @@ struct Fate {
     repeated_after: Option<Duration>,
 }
 
-impl Wire {
-    pub(super) fn new(node: Scripts, world: &Arc<World>, rng: ChaCha8Rng) -> Arc<Self> {
-        Arc::new(Self { node: Arc::new(node), world: world.clone(), rng: Mutex::new(rng) })
+impl FaultyNetwork {
+    pub(super) fn new(node: BuggyNode, state: &Arc<RunState>, rng: ChaCha8Rng) -> Arc<Self> {
+        Arc::new(Self { node: Arc::new(node), state: state.clone(), rng: Mutex::new(rng) })
     }
 
-    fn fate(&self) -> Fate {
+    fn choose_faults(&self) -> RequestFaults {
         let mut rng = self.rng.lock().unwrap_or_else(PoisonError::into_inner);
         let mut late =
             || Duration::from_micros(if rng.random_bool(0.25) { rng.random_range(0..5_000) } else { 0 });
         let (request_is_late_by, reply_is_late_by) = (late(), late());
         let repeated = rng.random_bool(0.05).then(|| rng.random_range(0..50_000));
-        Fate {
+        RequestFaults {
             request_is_lost: rng.random_bool(0.05),
             request_is_late_by,
             reply_is_lost: rng.random_bool(0.05),
@@ -85,31 +88,34 @@ impl Wire {
         }
     }
 
-    /// What the client sees of a request, which `repeat` sends once more. A release may overtake its acquire
-    /// here.
-    async fn pass<T>(
+    /// Runs `request` with random faults, and returns the result that the client sees. If the request is to
+    /// be duplicated, calls `repeat` with the delay after which to send the copy.
+    ///
+    /// Each request is delayed independently, so a release can reach the server before the acquire that it
+    /// undoes.
+    async fn send_with_faults<T>(
         &self,
         request: impl Future<Output = Result<T, BackendError>> + Send,
         repeat: impl FnOnce(Duration) + Send,
     ) -> Result<T, BackendError> {
-        let (fate, counts) = (self.fate(), &self.world.counts);
-        if let Some(after) = fate.repeated_after {
+        let (faults, counts) = (self.choose_faults(), &self.state.counts);
+        if let Some(after) = faults.repeated_after {
             repeat(after);
         }
-        if fate.request_is_lost {
+        if faults.request_is_lost {
             counts.lost_requests.fetch_add(1, Ordering::Relaxed);
             return Err(lost());
         }
-        if !fate.request_is_late_by.is_zero() {
+        if !faults.request_is_late_by.is_zero() {
             counts.late_requests.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(fate.request_is_late_by).await;
+            tokio::time::sleep(faults.request_is_late_by).await;
         }
         let reply = request.await;
-        if !fate.reply_is_late_by.is_zero() {
+        if !faults.reply_is_late_by.is_zero() {
             counts.late_replies.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(fate.reply_is_late_by).await;
+            tokio::time::sleep(faults.reply_is_late_by).await;
         }
-        if fate.reply_is_lost {
+        if faults.reply_is_lost {
             counts.lost_replies.fetch_add(1, Ordering::Relaxed);
             return Err(lost());
         }
@@ -118,17 +124,17 @@ impl Wire {
 }
 
 #[async_trait]
-impl LockBackend for Wire {
+impl LockBackend for FaultyNetwork {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.pass(self.node.acquire(request), |_| ()).await
+        self.send_with_faults(self.node.acquire(request), |_| ()).await
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.pass(self.node.extend(request), |_| ()).await
+        self.send_with_faults(self.node.extend(request), |_| ()).await
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        self.pass(self.node.release(request), |_| ()).await
+        self.send_with_faults(self.node.release(request), |_| ()).await
     }
 
     fn can_fence(&self) -> bool {
@@ -137,43 +143,44 @@ impl LockBackend for Wire {
 
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
         let repeat = |after| {
-            self.world.counts.repeats.fetch_add(1, Ordering::Relaxed);
+            self.state.counts.repeats.fetch_add(1, Ordering::Relaxed);
             let (node, ttl, proposal) = (self.node.clone(), request.ttl, request.proposal);
             let (resources, token) = (request.resources.clone(), request.token.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(after).await;
-                let acquire = Acquire::new(&resources, &token, ttl, SOON);
+                let acquire = Acquire::new(&resources, &token, ttl, REPEAT_TIMEOUT);
                 let _ = node.acquire_fenced(AcquireFenced::new(acquire, proposal, None)).await;
             });
         };
-        // An error of the scripts shows in the client's own requests.
+        // Send no duplicates while a deliberate bug is enabled. The client's own requests are enough to
+        // expose the bug.
         let repeat = |after| {
-            if self.node.is_right() {
+            if self.node.is_bug_free() {
                 repeat(after)
             }
         };
-        self.pass(self.node.acquire_fenced(request), repeat).await
+        self.send_with_faults(self.node.acquire_fenced(request), repeat).await
     }
 
     async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
         if request.ttl.is_none() {
-            self.world.counts.raises.fetch_add(1, Ordering::Relaxed);
+            self.state.counts.raises.fetch_add(1, Ordering::Relaxed);
         }
         let repeat = |after| {
-            self.world.counts.repeats.fetch_add(1, Ordering::Relaxed);
+            self.state.counts.repeats.fetch_add(1, Ordering::Relaxed);
             let (node, fence) = (self.node.clone(), request.fence);
             let (resources, token) = (request.resources.clone(), request.token.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(after).await;
-                let _ = node.raise(Raise::new(&resources, &token, fence, None, SOON)).await;
+                let _ = node.raise(Raise::new(&resources, &token, fence, None, REPEAT_TIMEOUT)).await;
             });
         };
         let repeat = |after| {
-            if self.node.is_right() {
+            if self.node.is_bug_free() {
                 repeat(after)
             }
         };
-        self.pass(self.node.raise(request), repeat).await
+        self.send_with_faults(self.node.raise(request), repeat).await
     }
 
     fn name(&self) -> Option<&str> {
@@ -197,4 +204,5 @@ fn lost() -> BackendError {
     BackendError::new(BackendErrorKind::Indeterminate, "lost on purpose")
 }
 
-const SOON: Duration = Duration::from_secs(1);
+/// The timeout of a duplicated request.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(1);

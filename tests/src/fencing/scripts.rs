@@ -1,4 +1,6 @@
-//! A node of which the scripts may have an error.
+//! Injects deliberate bugs into the fencing protocol, to show that the fencing stress test detects them.
+//! `BuggyNode` wraps a real backend. When a bug is enabled, it edits the text of the library's Lua scripts
+//! and sends the edited scripts over a separate connection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,23 +14,26 @@ use redlock_core::{
 
 use crate::server::Server;
 
-/// An error on purpose.
+/// A deliberate bug in the fencing protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Broken {
-    /// A grant does not count on: it has the number of the one before, unless a proposal is higher.
+    /// Granting a lock does not increment the fencing counter. The previous value is reused unless the client
+    /// proposes a higher value.
     GrantDoesNotCount,
-    /// A raise sets a counter that is higher, too, and acknowledges it.
+    /// A request to raise the fencing counter overwrites the counter even if it is already higher, and
+    /// reports success.
     RaiseLowers,
-    /// A raise does not look at the keys.
+    /// A server raises its fencing counter without checking that the client still holds the lock key.
     RaiseWithoutTheKey,
-    /// A counter lives as long as its key.
+    /// A fencing counter expires or is deleted together with its lock key.
     CounterDiesWithItsKey,
-    /// Clients take the highest counter of a quorum, and raise none.
+    /// Clients use the highest counter in a quorum as the fencing token, but never raise the other servers'
+    /// counters to that value.
     NoRaise,
 }
 
 impl Broken {
-    /// All of them.
+    /// Every deliberate bug.
     pub const ALL: [Self; 5] = [
         Self::GrantDoesNotCount,
         Self::RaiseLowers,
@@ -37,8 +42,8 @@ impl Broken {
         Self::NoRaise,
     ];
 
-    /// A script of ours with this error.
-    fn breaks(self, script: &str) -> String {
+    /// Returns the library's Lua script `script`, edited to contain this bug.
+    fn apply_to(self, script: &str) -> String {
         let replacements: &[[&str; 2]] = match self {
             Self::GrantDoesNotCount => &[
                 ["math.max(counter + 1,", "math.max(counter, 1,"],
@@ -54,7 +59,7 @@ impl Broken {
                 ["if redis.call('GET', key) ~= token then return 0 end", ""],
                 ["if redis.call('GET', KEYS[i]) ~= ARGV[1] then return 0 end", ""],
             ],
-            // The third argument of an acquire is the TTL of the keys.
+            // In the acquire scripts, `ARGV[2]` is the TTL of the lock keys. Use it as the counter's TTL too.
             Self::CounterDiesWithItsKey => &[
                 ["digits, 'PX', lives", "digits, 'PX', ARGV[2]"],
                 ["digits, 'PX', ARGV[4]", "digits, 'PX', ARGV[2]"],
@@ -67,32 +72,33 @@ impl Broken {
     }
 }
 
-/// A node whose requests for fencing tokens are those of a backend, or have an error.
+/// A backend that can inject a deliberate bug into fencing requests. Without a bug, it forwards every request
+/// unchanged.
 #[derive(Debug)]
-pub(super) struct Scripts {
+pub(super) struct BuggyNode {
     node: Arc<dyn LockBackend>,
     broken: Option<(Broken, MultiplexedConnection)>,
 }
 
-impl Scripts {
+impl BuggyNode {
     pub(super) async fn new(node: Arc<dyn LockBackend>, server: &Server, broken: Option<Broken>) -> Self {
         let broken = match broken {
             Some(broken) => {
                 let connection = server.client().get_multiplexed_async_connection().await;
-                Some((broken, connection.expect("a server of our own")))
+                Some((broken, connection.expect("the test server should accept a connection")))
             }
             None => None,
         };
         Self { node, broken }
     }
 
-    pub(super) fn is_right(&self) -> bool {
+    pub(super) fn is_bug_free(&self) -> bool {
         self.broken.is_none()
     }
 }
 
 #[async_trait]
-impl LockBackend for Scripts {
+impl LockBackend for BuggyNode {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         self.node.acquire(request).await
     }
@@ -121,7 +127,7 @@ impl LockBackend for Scripts {
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
         match &self.broken {
             Some((broken, connection)) => {
-                run(&Command::acquire_fenced(&request), *broken, connection.clone()).await
+                run_with_bug(&Command::acquire_fenced(&request), *broken, connection.clone()).await
             }
             None => self.node.acquire_fenced(request).await,
         }
@@ -130,9 +136,10 @@ impl LockBackend for Scripts {
     async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
         match &self.broken {
             Some((Broken::NoRaise, _)) => Ok(FencedReply::Granted { counter: request.fence }),
-            // Its counters live for as long as is usual, so that only an acquire shows the error.
+            // `CounterDiesWithItsKey` is injected into acquire requests but not into raises, which use the
+            // real script and give the counters their normal lifetime.
             Some((broken, connection)) if *broken != Broken::CounterDiesWithItsKey => {
-                run(&Command::raise(&request), *broken, connection.clone()).await
+                run_with_bug(&Command::raise(&request), *broken, connection.clone()).await
             }
             _ => self.node.raise(request).await,
         }
@@ -155,8 +162,8 @@ impl LockBackend for Scripts {
     }
 }
 
-/// Runs a command of ours with an error in its script.
-async fn run(
+/// Sends `command` to the server after editing its Lua script to contain the bug `broken`.
+async fn run_with_bug(
     command: &Command<'_>,
     broken: Broken,
     mut connection: MultiplexedConnection,
@@ -164,7 +171,7 @@ async fn run(
     let mut to_send = redis::cmd(command.name());
     for (position, argument) in command.arguments().enumerate() {
         match argument {
-            Argument::Text(script) if position == 0 => to_send.arg(broken.breaks(script)),
+            Argument::Text(script) if position == 0 => to_send.arg(broken.apply_to(script)),
             Argument::Text(text) => to_send.arg(text),
             Argument::Side(key) => to_send.arg(key.to_string()),
             Argument::Number(number) => to_send.arg(number),
@@ -183,22 +190,23 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(1);
+    const ONE_SECOND: Duration = Duration::from_secs(1);
 
-    /// Otherwise an error would no longer be one.
+    /// The bugs are injected by text replacement, so a change to the library's scripts could silently disable
+    /// them. This test checks the scripts for a single resource and for several resources.
     #[test]
-    fn each_error_changes_the_scripts_for_one_resource_and_for_several() {
+    fn deliberate_bugs_modify_exactly_the_intended_scripts() {
         let token = "0".repeat(40).parse().expect("hex digits");
         for resources in [Resources::from("a"), Resources::from(["a", "b"])] {
-            let acquire = Acquire::new(&resources, &token, SOON, SOON);
-            let acquire = AcquireFenced::new(acquire, 0, Some(SOON));
-            let raise = Raise::new(&resources, &token, NonZeroU64::MIN, Some(SOON), SOON);
+            let acquire = Acquire::new(&resources, &token, ONE_SECOND, ONE_SECOND);
+            let acquire = AcquireFenced::new(acquire, 0, Some(ONE_SECOND));
+            let raise = Raise::new(&resources, &token, NonZeroU64::MIN, Some(ONE_SECOND), ONE_SECOND);
             let scripts = [Command::acquire_fenced(&acquire), Command::raise(&raise)];
             let scripts = scripts.map(|command| command.arguments().next());
             for broken in Broken::ALL {
                 let changed = scripts.map(|script| match script {
-                    Some(Argument::Text(script)) => broken.breaks(script) != script,
-                    _ => panic!("a script comes first"),
+                    Some(Argument::Text(script)) => broken.apply_to(script) != script,
+                    _ => panic!("the command's first argument should be its script"),
                 });
                 let expected = match broken {
                     Broken::GrantDoesNotCount => [true, false],

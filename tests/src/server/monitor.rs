@@ -1,4 +1,7 @@
-//! What a server's `MONITOR` prints.
+//! Records the commands that a server executes, so that tests can check exactly what the library sends.
+//!
+//! The recording uses Redis's `MONITOR` command on a separate connection. To know where to stop reading, a
+//! test sends a command that contains a marker string, and reads up to that marker.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -6,34 +9,37 @@ use std::{
     time::Duration,
 };
 
-/// The commands that clients send to a server, in the order in which it runs them.
+/// A stream of the commands that clients send to a server, in the order in which the server executes them.
 #[derive(Debug)]
 pub struct Monitor(BufReader<TcpStream>);
 
 impl Monitor {
-    /// Records from now on. A read waits for no longer than `patience`.
-    pub(super) fn of(address: &str, patience: Duration) -> Self {
+    /// Starts recording the server at `address`. Later reads panic if no line arrives within `read_timeout`.
+    pub(super) fn start(address: &str, read_timeout: Duration) -> Self {
         let mut stream = TcpStream::connect(address).expect("a connection");
-        stream.set_read_timeout(Some(patience)).expect("a timeout");
+        stream.set_read_timeout(Some(read_timeout)).expect("a timeout");
         stream.write_all(b"MONITOR\r\n").expect("an open connection");
         let mut monitor = Self(BufReader::new(stream));
         assert_eq!(monitor.line(), "+OK");
         monitor
     }
 
-    /// The names of the commands, up to the first one that contains `mark`. That one is left out, and so are
-    /// the commands of scripts, and the question about the server, which a node asks beside some requests.
-    pub fn until(&mut self, mark: &str) -> Vec<String> {
+    /// Returns the names of the commands recorded before the next command that contains `marker`.
+    ///
+    /// The result omits commands that scripts call. It also omits the probe script that the library sends
+    /// alongside some requests to learn about the server.
+    pub fn until(&mut self, marker: &str) -> Vec<String> {
         let name = |line: String| line.split('"').nth(1).expect("a quoted name").to_owned();
-        self.lines_until(mark).into_iter().map(name).collect()
+        self.lines_until(marker).into_iter().map(name).collect()
     }
 
-    /// As [`Monitor::until`], with their arguments, as the server prints them.
-    pub fn lines_until(&mut self, mark: &str) -> Vec<String> {
+    /// Returns the same commands as [`Monitor::until`], but as full `MONITOR` lines that include the
+    /// arguments.
+    pub fn lines_until(&mut self, marker: &str) -> Vec<String> {
         let mut lines = Vec::new();
         loop {
             let line = self.line();
-            if line.contains(mark) {
+            if line.contains(marker) {
                 return lines;
             }
             if !line.contains(" lua] ") && !line.contains("uptime_in_seconds") {

@@ -1,13 +1,15 @@
-//! Ports that nobody else takes, and that no earlier test has had.
+//! Reserves loopback ports for test servers, and never hands out the same port twice in one process.
 //!
-//! A release that is pending at the end of a test goes on connecting to its port, on the thread of the
-//! library. Another test with that port would count the connection and the request as its own.
+//! Reusing a port would let tests interfere with each other. If a lock release is still pending when a test
+//! ends, the library's background thread keeps reconnecting to that test's port. A later test on the same
+//! port would count those connections and requests as its own.
 
 use std::{collections::BTreeSet, net::TcpListener, sync::Mutex};
 
 use tokio::net::TcpSocket;
 
-/// A port that stays reserved while no server uses it: a socket is bound to it, but does not listen.
+/// A loopback port that stays reserved even while no server is using it. A socket is bound to the port but
+/// does not listen, so the operating system does not assign the port to another socket.
 #[derive(Debug)]
 pub struct ReservedPort {
     number: u16,
@@ -15,28 +17,31 @@ pub struct ReservedPort {
 }
 
 impl ReservedPort {
-    /// Reserves a free port.
+    /// Reserves a free port that this process has not reserved before.
     #[must_use]
     #[allow(clippy::new_without_default, reason = "each call reserves another port")]
     pub fn new() -> Self {
         static USED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-        let is_new = |port: &Self| USED.lock().expect("no panic under this lock").insert(port.number);
-        (0..10_000).map(|_| Self::any()).find(is_new).expect("a port that this process has not had")
+        let is_new = |port: &Self| USED.lock().expect("the mutex should not be poisoned").insert(port.number);
+        (0..10_000)
+            .map(|_| Self::bind_any())
+            .find(is_new)
+            .expect("there should be a port that this process has not used yet")
     }
 
-    /// The port on 127.0.0.1.
+    /// Returns the port number.
     pub fn number(&self) -> u16 {
         self.number
     }
 
-    /// Listens at the port.
+    /// Converts the reservation into a listener on the same port.
     pub fn listen(self) -> TcpListener {
         TcpListener::bind(("127.0.0.1", self.number)).expect("a reserved port")
     }
 
-    fn any() -> Self {
+    fn bind_any() -> Self {
         let socket = TcpSocket::new_v4().expect("a socket");
-        // The server sets this option, too, so it can bind to the same port.
+        // The server also sets `SO_REUSEADDR`, which lets it bind to the port while this socket holds it.
         socket.set_reuseaddr(true).expect("a socket option");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("a loopback port");
         let number = socket.local_addr().expect("a bound address").port();
@@ -49,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_port_comes_twice() {
+    fn reserved_ports_are_never_reused() {
         assert_eq!((0..1_000).map(|_| ReservedPort::new().number()).collect::<BTreeSet<_>>().len(), 1_000);
     }
 }

@@ -1,4 +1,8 @@
-//! A server's process, which does not outlive this one.
+//! Runs a server process that cannot outlive the test process.
+//!
+//! A wrapper shell starts the server and waits on a pipe from the test process. When the pipe closes, the
+//! shell kills the server. The kernel closes the pipe even if the test process is killed and no destructor
+//! runs.
 
 use std::{
     io::{BufRead, BufReader},
@@ -8,30 +12,31 @@ use std::{
 
 use rustix::process::Pid;
 
-/// A server, and the shell that ends it when this process ends, even if it is killed.
+/// A running server and the wrapper shell that kills it when this value is dropped or the test process dies.
 pub(super) struct Process {
     shell: Child,
-    /// The shell's standard input: the shell ends the server when it is closed.
+    /// The pipe to the shell's standard input. Closing it makes the shell kill the server.
     pipe: Option<ChildStdin>,
     pid: Pid,
 }
 
 impl Process {
-    /// The words of `place` precede the program.
+    /// Starts `program` in the directory `folder`. `command_prefix` is put in front of the command line, for
+    /// example to run the server in a network namespace.
     pub(super) fn spawn(
-        place: &[&str],
+        command_prefix: &[&str],
         program: &str,
-        file: Option<&str>,
-        listens: &[&str],
+        config_file: Option<&str>,
+        listen_args: &[&str],
         options: &[String],
         folder: &Path,
     ) -> Self {
         let mut shell = Command::new("sh")
             .args(["-c", RUN_SERVER])
-            .args(place)
+            .args(command_prefix)
             .arg(program)
-            .args(file)
-            .args(listens)
+            .args(config_file)
+            .args(listen_args)
             .args(["--save", "", "--daemonize", "no"])
             .args(options)
             .current_dir(folder)
@@ -61,12 +66,13 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         drop(self.pipe.take());
-        // The shell ends after the server.
+        // The shell exits only after the server has exited, so this also waits for the server.
         let _ = self.shell.wait();
     }
 }
 
-/// Runs the server and prints its pid. Kills the server when standard input is closed; ends after the server.
+/// The wrapper shell's script. It starts the server, prints the server's PID, and kills the server when
+/// standard input is closed. The script exits once the server has exited.
 const RUN_SERVER: &str = r#"
 command -v "$0" >/dev/null || { echo missing; exit 1; }
 "$0" "$@" >>log 2>&1 </dev/null &
@@ -78,4 +84,5 @@ reader=$!
 wait "$server" 2>/dev/null
 kill "$reader" 2>/dev/null
 "#;
-const HINT: &str = "`./tests/run` installs it, or set REDIS_SERVER to the path of one";
+const HINT: &str =
+    "`./tests/run` installs redis-server, or you can set REDIS_SERVER to the path of a server binary";

@@ -1,4 +1,8 @@
-//! A process of the simulation, and what can happen to it.
+//! Simulated processes, and the faults that a test can inject into them.
+//!
+//! A process is a group of tasks that share a clock. A test can stop a process while its clock keeps running,
+//! freeze it together with its clock, or kill it. A test can also shift the process's clocks, or delay the
+//! start of its new tasks.
 
 use std::time::Duration;
 
@@ -8,24 +12,24 @@ use super::{SimRuntime, State, Task, clock::Clock};
 pub(super) struct Process {
     pub(super) stopped: bool,
     pub(super) killed: bool,
-    /// Tasks that could run if the process were not stopped.
+    /// The numbers of the tasks that are ready, but cannot run until the process is resumed or thawed.
     pub(super) parked: Vec<usize>,
     pub(super) clock: Clock,
-    /// How many milliseconds its wall clock is ahead.
+    /// How many milliseconds the process's wall clock is ahead. A negative value means that it is behind.
     pub(super) wall_clock_skew: i64,
-    /// New tasks start late, by up to this time.
+    /// The upper limit of the random delay before a newly spawned task starts.
     pub(super) spawn_delay: Duration,
 }
 
 impl Process {
-    /// Whether its tasks cannot run.
-    pub(super) fn stands(&self) -> bool {
-        self.stopped || self.clock.still.is_some()
+    /// Returns whether the process is stopped or frozen. Its tasks cannot run in either state.
+    pub(super) fn is_paused(&self) -> bool {
+        self.stopped || self.clock.frozen_at.is_some()
     }
 }
 
 impl State {
-    /// Makes the tasks ready that could not run while the process stood.
+    /// Moves the tasks that were parked while `process` was paused back into the ready queue.
     fn unpark(&mut self, process: usize) {
         let parked = std::mem::take(&mut self.processes[process].parked);
         self.ready.extend(parked);
@@ -33,7 +37,7 @@ impl State {
 }
 
 impl SimRuntime {
-    /// Stops the process: its tasks no longer run. Its clock continues.
+    /// Stops the process, like SIGSTOP. Its tasks do not run, but its clock keeps advancing.
     pub fn stop(&self) {
         self.state().processes[self.process].stopped = true;
     }
@@ -45,70 +49,72 @@ impl SimRuntime {
         state.unpark(self.process);
     }
 
-    /// Stops the process and its clocks, as the host of a virtual machine does.
+    /// Stops both the process and its clocks, as when a hypervisor suspends a virtual machine. The process
+    /// cannot tell afterwards that time has passed.
     pub fn freeze(&self) {
         let mut state = self.state();
         let now = state.elapsed;
-        state.processes[self.process].clock.stop(now);
+        state.processes[self.process].clock.freeze(now);
     }
 
-    /// Lets a process that is frozen, and its clocks, continue.
+    /// Resumes a frozen process. Its clocks continue from the time at which they were frozen.
     pub fn thaw(&self) {
         let mut state = self.state();
         let now = state.elapsed;
-        state.processes[self.process].clock.go_on(now);
+        state.processes[self.process].clock.thaw(now);
         state.unpark(self.process);
     }
 
-    /// Whether the process is frozen.
+    /// Returns whether the process is frozen.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.state().processes[self.process].clock.still.is_some()
+        self.state().processes[self.process].clock.frozen_at.is_some()
     }
 
     /// Kills the process: its tasks are dropped, and it never runs again.
     pub fn kill(&self) {
-        let gone: Vec<Task> = {
+        let killed_tasks: Vec<Task> = {
             let mut state = self.state();
             state.processes[self.process].killed = true;
-            let its = |task: &mut Option<Task>| task.take_if(|task| task.process == self.process);
-            state.tasks.iter_mut().filter_map(its).collect()
+            let take_if_ours = |task: &mut Option<Task>| task.take_if(|task| task.process == self.process);
+            state.tasks.iter_mut().filter_map(take_if_ours).collect()
         };
-        // Without the lock: a task that is dropped may use the runtime. For it, the process is killed
-        // already.
-        drop(gone);
+        // Drop the tasks after unlocking the state mutex, because their destructors may use the runtime. The
+        // process is already marked as killed, so any task that a destructor spawns is discarded.
+        drop(killed_tasks);
     }
 
-    /// Whether the process has been killed.
+    /// Returns whether the process has been killed.
     #[must_use]
     pub fn is_killed(&self) -> bool {
         self.state().processes[self.process].killed
     }
 
-    /// Whether the process is stopped, or frozen.
+    /// Returns whether the process is stopped or frozen.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        self.state().processes[self.process].stands()
+        self.state().processes[self.process].is_paused()
     }
 
-    /// From now on, new tasks of the process start late, by up to `delay`.
+    /// Makes every task that the process spawns from now on start after a random delay of up to `delay`.
     pub fn delay_spawned(&self, delay: Duration) {
         self.state().processes[self.process].spawn_delay = delay;
     }
 
-    /// Sets the process' clock forward.
+    /// Makes the process's clock jump forward by the given duration.
     pub fn jump(&self, by: Duration) {
         self.state().processes[self.process].clock.ahead += by;
     }
 
-    /// Sets the process' wall clock so many milliseconds ahead of the true time, or behind it.
+    /// Offsets the process's wall clock by `millis` milliseconds: ahead if positive, behind if negative. The
+    /// monotonic clock is not affected.
     pub fn skew_wall_clock(&self, millis: i64) {
         self.state().processes[self.process].wall_clock_skew = millis;
     }
 
-    /// The true time that passes while the process' clock counts `duration`.
+    /// Returns how much true time passes while the process's drifting clock advances by `duration`.
     #[must_use]
     pub fn in_true_time(&self, duration: Duration) -> Duration {
-        Clock::new(self.state().processes[self.process].clock.faster).reaches(duration)
+        Clock::new(self.state().processes[self.process].clock.drift_ppm).true_time_at(duration)
     }
 }

@@ -1,58 +1,63 @@
-//! The faults of a run: which may happen, and how often each one did.
+//! Defines the kinds of faults that the simulation can inject, sets of faults, and counters for them. The
+//! library must survive most of these faults. The rest deliberately break its assumptions, to show that the
+//! checks can detect a violation.
 
 use std::{fmt, str::FromStr};
 
 use rand::{RngExt, SeedableRng, rngs::ChaCha8Rng};
 
-/// A fault.
+/// A kind of fault that the simulation can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Fault {
-    /// A message is delayed, up to far longer than any TTL, and delays those behind it.
+    /// A request is delayed, possibly beyond the lock's TTL. Later requests on its connection wait behind it.
     Delay,
-    /// A message is lost, and its connection breaks.
+    /// A request is lost, and its connection breaks.
     Lose,
-    /// A request is executed a second time, later.
+    /// A request is executed a second time after a delay.
     Duplicate,
-    /// A connection is replaced; the messages in the old one's buffers arrive late, or not at all.
+    /// A connection is replaced. Requests on the old connection can arrive after requests on the new one.
     Reconnect,
-    /// A request is executed, and its reply is lost.
+    /// A request is executed, but its reply is lost.
     LoseReply,
-    /// The client library retransmits a request whose reply was lost.
+    /// The Redis client retransmits a request whose reply was lost.
     Resend,
-    /// Requests, or replies, between one client and one node do not pass for a while.
+    /// The link between one client and one node is blocked in one direction for a while.
     OneWay,
-    /// A client and a node are cut off from each other for a while.
+    /// The link between one client and one node is blocked in both directions for a while.
     Partition,
     /// A node replies with a transient error.
     Refuse,
-    /// A node is stopped and resumed; it receives the messages of the meantime.
+    /// A node is paused for a while. When it resumes, it executes the requests that arrived in the meantime.
     StopNode,
     /// A node is killed, and restarts with all of its data.
     KillNode,
-    /// A node is killed, and restarts without its data, but not before every lock of that time has expired.
+    /// A node is killed and loses its data. It restarts only after all locks that it stored have expired.
     ForgetLate,
-    /// A client's process is stopped and resumed.
+    /// A client's process is paused for a while. Its clocks keep running.
     StopClient,
-    /// A client drops a future, at any await, or does not poll it for a while.
+    /// A client drops a future at an arbitrary await point, or does not poll it for a while.
     Cancel,
     /// A client's process is killed.
     KillClient,
     /// Background tasks of a client start late.
     SlowTasks,
-    /// The clocks of clients and nodes drift, within the drift factor.
+    /// The clocks of clients and nodes run at different rates, within the limit of the drift factor.
     Drift,
-    /// A node restarts at once without its data. Breaks an assumption of the lock, unless it has a guard.
+    /// A node restarts immediately without its data. This breaks an assumption of the lock unless the restart
+    /// guard is enabled.
     Forget,
-    /// A node restarts at once without the last second of its data. Breaks an assumption of the lock.
+    /// A node restarts immediately and loses its last second of writes. This breaks an assumption of the
+    /// lock.
     ForgetLast,
-    /// A node's clock jumps forward. Breaks an assumption of the lock.
+    /// A node's clock jumps forward, so keys expire early. This breaks an assumption of the lock.
     Jump,
-    /// A node loses a key. Breaks an assumption of the lock.
+    /// A node evicts a key. This breaks an assumption of the lock.
     Evict,
-    /// A node loses its counters for fencing tokens. Breaks an assumption of the tokens.
+    /// A node loses its fencing counters. This breaks an assumption of fencing tokens.
     Uncount,
-    /// A client's machine stands still, and its clocks with it. Breaks an assumption of the lock.
+    /// A client is paused together with its clocks, like a suspended virtual machine. This breaks an
+    /// assumption of the lock.
     FreezeClient,
 }
 
@@ -84,19 +89,20 @@ impl Fault {
         Self::FreezeClient,
     ];
 
-    /// Whether it breaks an assumption of the lock, so that two clients may hold one.
+    /// Returns whether this fault breaks an assumption of the lock, so that two clients may hold a lock at
+    /// once.
     #[must_use]
-    pub fn breaks(self) -> bool {
+    pub fn breaks_lock(self) -> bool {
         matches!(self, Self::Forget | Self::ForgetLast | Self::Jump | Self::Evict | Self::FreezeClient)
     }
 
-    /// Whether it breaks an assumption of fencing tokens, so that they may be out of order.
+    /// Returns whether this fault breaks an assumption of fencing tokens, so that tokens may be out of order.
     #[must_use]
-    pub fn breaks_tokens(self) -> bool {
+    pub fn breaks_fencing(self) -> bool {
         self == Self::Uncount
     }
 
-    /// Its name on the command line.
+    /// Returns the fault's name on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -143,60 +149,62 @@ impl FromStr for Fault {
     }
 }
 
-/// Which faults may happen in a run.
+/// A set of faults that may occur in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Faults(u32);
 
 impl Faults {
-    /// None.
+    /// The empty set.
     pub const NONE: Self = Self(0);
 
-    /// All faults that a lock has to survive.
+    /// Returns all faults that break no assumption of the lock or of fencing tokens.
     #[must_use]
     pub fn survivable() -> Self {
-        Fault::ALL.into_iter().filter(|fault| !fault.breaks() && !fault.breaks_tokens()).collect()
+        Fault::ALL.into_iter().filter(|fault| !fault.breaks_lock() && !fault.breaks_fencing()).collect()
     }
 
-    /// All faults that fencing tokens have to survive.
+    /// Returns all faults under which fencing tokens must stay unique and in order. This includes the faults
+    /// that let two clients hold a lock at once.
     #[must_use]
-    pub fn of_tokens() -> Self {
-        Fault::ALL.into_iter().filter(|fault| !fault.breaks_tokens()).collect()
+    pub fn survivable_by_fencing() -> Self {
+        Fault::ALL.into_iter().filter(|fault| !fault.breaks_fencing()).collect()
     }
 
-    /// These, and one more.
+    /// Returns this set with `fault` added.
     #[must_use]
     pub fn with(self, fault: Fault) -> Self {
         Self(self.0 | 1 << fault as u32)
     }
 
-    /// These, without one.
+    /// Returns this set with `fault` removed.
     #[must_use]
     pub fn without(self, fault: Fault) -> Self {
         Self(self.0 & !(1 << fault as u32))
     }
 
-    /// Whether it may happen.
+    /// Returns whether the set contains `fault`.
     #[must_use]
     pub fn has(self, fault: Fault) -> bool {
         self.0 & (1 << fault as u32) != 0
     }
 
-    /// Whether one of them breaks an assumption of fencing tokens.
+    /// Returns whether any fault in the set breaks an assumption of fencing tokens.
     #[must_use]
-    pub fn breaks_tokens(self) -> bool {
-        Fault::ALL.into_iter().any(|fault| fault.breaks_tokens() && self.has(fault))
+    pub fn breaks_fencing(self) -> bool {
+        Fault::ALL.into_iter().any(|fault| fault.breaks_fencing() && self.has(fault))
     }
 
-    /// Whether one of them breaks an assumption of the lock.
+    /// Returns whether any fault in the set breaks an assumption of the lock.
     #[must_use]
-    pub fn breaks(self) -> bool {
-        Fault::ALL.into_iter().any(|fault| fault.breaks() && self.has(fault))
+    pub fn breaks_lock(self) -> bool {
+        Fault::ALL.into_iter().any(|fault| fault.breaks_lock() && self.has(fault))
     }
 
-    /// Whether one of them breaks an assumption even of locks with a guard against restarts.
+    /// Returns whether any fault in the set breaks an assumption of the lock even with the restart guard
+    /// enabled.
     #[must_use]
-    pub fn breaks_guarded(self) -> bool {
-        self.without(Fault::Forget).breaks()
+    pub fn breaks_guarded_lock(self) -> bool {
+        self.without(Fault::Forget).breaks_lock()
     }
 }
 
@@ -209,14 +217,15 @@ impl FromIterator<Fault> for Faults {
 impl FromStr for Faults {
     type Err = String;
 
-    /// `all` that a lock survives, `tokens` for all that fencing tokens survive, `none`, or names separated by
-    /// commas; `-name` removes one.
+    /// Parses a comma-separated list from left to right. A fault's name adds that fault, and `-name` removes
+    /// it. `all`, `tokens` and `none` replace the set with [`Self::survivable`],
+    /// [`Self::survivable_by_fencing`] and [`Self::NONE`], respectively.
     fn from_str(list: &str) -> Result<Self, String> {
         let mut faults = Self::NONE;
         for name in list.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             faults = match name {
                 "all" => Self::survivable(),
-                "tokens" => Self::of_tokens(),
+                "tokens" => Self::survivable_by_fencing(),
                 "none" => Self::NONE,
                 _ => match name.strip_prefix('-') {
                     Some(name) => faults.without(name.parse()?),
@@ -228,17 +237,17 @@ impl FromStr for Faults {
     }
 }
 
-/// How often each fault struck.
+/// The number of times that each fault was injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Struck([u64; Fault::ALL.len()]);
+pub struct FaultCounts([u64; Fault::ALL.len()]);
 
-impl Struck {
-    /// Counts one.
+impl FaultCounts {
+    /// Counts one occurrence of `fault`.
     pub fn count(&mut self, fault: Fault) {
         self.0[fault as usize] += 1;
     }
 
-    /// How often it struck.
+    /// Returns the number of times that `fault` was injected.
     #[must_use]
     pub fn times(&self, fault: Fault) -> u64 {
         self.0[fault as usize]
@@ -252,13 +261,14 @@ impl Struck {
     }
 }
 
-/// A generator for each fault, and one for latencies: switching off one fault does not change the others.
-pub(super) struct Dice {
+/// One random generator for each fault, and one for latencies. The generators are separate so that disabling
+/// one fault does not change the random choices of the others.
+pub(super) struct FaultRngs {
     pub(super) latency: ChaCha8Rng,
     faults: [ChaCha8Rng; Fault::ALL.len()],
 }
 
-impl Dice {
+impl FaultRngs {
     pub(super) fn new(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         Self {
@@ -267,15 +277,15 @@ impl Dice {
         }
     }
 
-    pub(super) fn of(&mut self, fault: Fault) -> &mut ChaCha8Rng {
+    pub(super) fn for_fault(&mut self, fault: Fault) -> &mut ChaCha8Rng {
         &mut self.faults[fault as usize]
     }
 
-    /// Picks some of the faults that may happen: every run has a mixture of its own.
-    pub(super) fn mixture(&mut self, faults: Faults) -> Faults {
+    /// Picks each of `faults` with a probability of 50%, so that runs test different combinations of faults.
+    pub(super) fn pick_faults(&mut self, faults: Faults) -> Faults {
         Fault::ALL
             .into_iter()
-            .filter(|fault| self.of(*fault).random_bool(0.5) && faults.has(*fault))
+            .filter(|fault| self.for_fault(*fault).random_bool(0.5) && faults.has(*fault))
             .collect()
     }
 }

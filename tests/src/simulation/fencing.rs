@@ -1,4 +1,7 @@
-//! Fencing tokens in a run: whether locks have them, what the clocks show, and which order they must have.
+//! Sets up and checks the fencing tokens of a run. [`FencingPlan`] chooses the fence quorum and the skew of
+//! the wall clocks, which together determine how much loss of counters the library must tolerate.
+//! [`TokenHistory`] checks that each new fencing token is unique and higher than the tokens of earlier
+//! holders.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -6,12 +9,12 @@ use rand::{RngExt, SeedableRng, rngs::ChaCha8Rng, seq::IndexedRandom};
 use redlock_core::Resources;
 
 use super::{
-    checks::shared,
+    checks::common_resource,
     faults::{Fault, Faults},
 };
 use crate::sim_runtime::SimRuntime;
 
-/// Which runs have locks with fencing tokens.
+/// Whether a run uses fencing tokens. With `Sometimes`, half of the seeds do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Fencing {
@@ -22,51 +25,55 @@ pub enum Fencing {
 }
 
 impl Fencing {
-    /// Draws it, in any case.
+    /// Decides whether this run uses fencing tokens. Always draws a random number, so that the later random
+    /// choices are the same for all three settings.
     pub(super) fn choose(self, rng: &mut ChaCha8Rng) -> bool {
         let drawn = rng.random_bool(0.5);
         self == Self::Always || self == Self::Sometimes && drawn
     }
 }
 
-/// How a run makes fencing tokens.
+/// The settings for fencing tokens in one run.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Plan {
+pub(super) struct FencingPlan {
+    /// The value that clients pass to `fence_quorum`.
     pub(super) quorum: usize,
-    /// Whether all wall clocks show nearly the same.
+    /// Whether all wall clocks stay within [`SMALL_SKEW`] of the true time.
     pub(super) clocks_agree: bool,
-    /// Whether a node that restarts without its data has no vote while it matters.
+    /// Whether the restart guard reliably stops a restarted node from voting too early. This is `false` if
+    /// clocks can jump, even with the guard enabled.
     pub(super) guard: bool,
 }
 
-/// How soon a node that has lost its data serves again.
+/// How soon a node serves requests again after losing its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Restart {
     AtOnce,
-    /// When all locks of the time before have expired.
+    /// Only after all locks from before the loss have expired.
     Late,
 }
 
-/// The fencing tokens of a run.
+/// All fencing tokens that were issued in a run, and statistics about them.
 #[derive(Debug, Default)]
-pub(super) struct Tokens {
-    holds: Vec<Fenced>,
-    /// How many locks took one trip, two, and more.
-    pub(super) trips: [u64; 3],
-    pub(super) disorders: u64,
+pub(super) struct TokenHistory {
+    issued: Vec<IssuedToken>,
+    /// The number of locks that took one, two, and more than two round trips to acquire.
+    pub(super) round_trips: [u64; 3],
+    pub(super) misordered_tokens: u64,
 }
 
 #[derive(Debug)]
-struct Fenced {
+struct IssuedToken {
     resources: Resources,
     fence: NonZeroU64,
-    /// When it was won, or a little later.
-    won: Duration,
+    /// The time at which the client reported the lock, which is at or slightly after its acquisition.
+    acquired_at: Duration,
 }
 
-impl Plan {
-    /// Draws it, and sets the wall clocks.
-    pub(super) fn draw<'a>(
+impl FencingPlan {
+    /// Chooses random settings, and skews the wall clocks of `processes` accordingly. Returns `None` if this
+    /// run does not use fencing tokens.
+    pub(super) fn random<'a>(
         fencing: Fencing,
         guard: bool,
         seed: u64,
@@ -80,31 +87,37 @@ impl Plan {
         }
         let majority = nodes / 2 + 1;
         let quorum = if rng.random_bool(0.6) { majority } else { rng.random_range(majority..=nodes) };
-        let spread = *SPREADS.choose(&mut rng).expect("some");
+        let max_skew = *MAX_SKEWS.choose(&mut rng).expect("MAX_SKEWS is not empty");
         for process in processes {
-            let skew = if spread > 0 { rng.random_range(-spread..=spread) } else { NO_CLOCK };
+            let skew = if max_skew > 0 { rng.random_range(-max_skew..=max_skew) } else { NO_CLOCK };
             process.skew_wall_clock(skew);
         }
-        let clocks_run = !faults.has(Fault::Drift) && !faults.has(Fault::FreezeClient);
-        let clocks_agree = spread == AGREEING && clocks_run;
+        let clocks_keep_time = !faults.has(Fault::Drift) && !faults.has(Fault::FreezeClient);
+        let clocks_agree = max_skew == SMALL_SKEW && clocks_keep_time;
         let guard = guard && !faults.has(Fault::Jump);
         Some(Self { quorum, clocks_agree, guard })
     }
 
-    /// Whether proposals make up for the counters of a node that has lost them.
-    pub(super) fn makes_up_for(self, restart: Restart) -> bool {
+    /// Returns whether the wall clocks keep fencing tokens in order after a node loses its counters.
+    ///
+    /// Clients propose their wall clock time as the next token. That proposal exceeds the lost counter if the
+    /// clocks agree and the node does not vote again too soon.
+    pub(super) fn clocks_cover_counter_loss(self, restart: Restart) -> bool {
         self.clocks_agree && (restart == Restart::Late || self.guard)
     }
 
-    /// How many nodes may lose their counters: one fewer than two quorums have in common.
-    pub(super) fn survives(self, nodes: usize) -> usize {
+    /// Returns the number of nodes that may lose their counters regardless of the clocks. Any two quorums
+    /// must still share at least one node that has kept its counter.
+    pub(super) fn tolerated_counter_losses(self, nodes: usize) -> usize {
         2 * self.quorum - nodes - 1
     }
 }
 
-impl Tokens {
-    /// Records a lock whose round began then, and has just been won. The error is a violation: there is the
-    /// same token, or a higher one of a lock that was won before.
+impl TokenHistory {
+    /// Records the fencing token of a lock that was acquired at `now`, in an attempt that started at `began`.
+    ///
+    /// Returns an error if another lock on one of these resources had the same token, or had a higher token
+    /// and was acquired before `began`.
     pub(super) fn add(
         &mut self,
         resources: &Resources,
@@ -112,28 +125,32 @@ impl Tokens {
         began: Duration,
         now: Duration,
     ) -> Result<(), String> {
-        let rivals = || self.holds.iter().filter(|other| shared(&other.resources, resources).is_some());
-        let same = rivals().find(|other| other.fence == fence);
-        let higher = rivals().find(|other| other.won < began && other.fence > fence);
+        let conflicting =
+            || self.issued.iter().filter(|other| common_resource(&other.resources, resources).is_some());
+        let same = conflicting().find(|other| other.fence == fence);
+        let higher = conflicting().find(|other| other.acquired_at < began && other.fence > fence);
         let checked = match (same, higher) {
-            (Some(same), _) => Err(format!("fencing token {fence} twice, before at {:?}", same.won)),
+            (Some(same), _) => Err(format!("fencing token {fence} twice, before at {:?}", same.acquired_at)),
             (None, Some(higher)) => {
-                let Fenced { fence: before, won, .. } = higher;
-                Err(format!("fencing token {fence} of a round of {began:?}, but {before} at {won:?}"))
+                let IssuedToken { fence: before, acquired_at, .. } = higher;
+                Err(format!("fencing token {fence} of a round of {began:?}, but {before} at {acquired_at:?}"))
             }
             (None, None) => Ok(()),
         };
-        self.holds.push(Fenced { resources: resources.clone(), fence, won: now });
+        self.issued.push(IssuedToken { resources: resources.clone(), fence, acquired_at: now });
         checked
     }
 }
 
-/// How far wall clocks are wrong in a run at most, in milliseconds: hardly, more than any node accepts, by
-/// days, or, for 0, there is none.
-const SPREADS: [i64; 4] = [AGREEING, 30_000, 400_000_000, 0];
-/// Twice that is less than the drift, by which the longest round is shorter than a guard.
-const AGREEING: i64 = 20;
-/// So far behind that it shows 1970.
+/// The limits on wall clock skew that a run chooses from, in milliseconds: a negligible skew, a skew that
+/// makes nodes cap the proposed tokens, and a skew of days. Zero stands for machines without a wall clock.
+const MAX_SKEWS: [i64; 4] = [SMALL_SKEW, 30_000, 400_000_000, 0];
+/// A skew in milliseconds that is small enough for the restart guard to keep fencing tokens in order.
+///
+/// The guard must last longer than an attempt plus twice the skew. Even the slowest successful attempt is
+/// shorter than the guard by the drift allowance, and twice this skew fits into that allowance.
+const SMALL_SKEW: i64 = 20;
+/// A skew in milliseconds that sets a wall clock back to 1970, which simulates a machine without a clock.
 const NO_CLOCK: i64 = -4_000_000_000_000;
 
 #[cfg(test)]
@@ -145,11 +162,16 @@ mod tests {
     }
 
     #[test]
-    fn tokens_that_are_not_unique_or_not_in_order_are_detected() {
+    fn duplicate_and_out_of_order_fencing_tokens_are_detected() {
         let second = Duration::from_secs;
-        let mut tokens = Tokens::default();
-        let mut add = |resources: &[&str], fence, began, won| {
-            tokens.add(&resources.iter().copied().collect(), number(fence), second(began), second(won))
+        let mut tokens = TokenHistory::default();
+        let mut add = |resources: &[&str], fence, began, acquired_at| {
+            tokens.add(
+                &resources.iter().copied().collect(),
+                number(fence),
+                second(began),
+                second(acquired_at),
+            )
         };
         add(&["a"], 5, 0, 1).unwrap();
         add(&["a"], 4, 1, 2).unwrap();

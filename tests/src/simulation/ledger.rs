@@ -1,4 +1,6 @@
-//! Tracks which requests have reached which nodes: whose keys may remain when their clients are done.
+//! Records which requests were sent and which reached their nodes. At the end of a run, this record shows
+//! whether a leftover key is the client's fault or the network's. It also shows when an attempt began and how
+//! many round trips it took, which the checks of fencing tokens need.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,102 +10,113 @@ use std::{
 
 use super::network::{Request, Verb};
 
+/// The history of the requests in one run.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// By token.
-    claims: BTreeMap<String, Claim>,
-    /// By client and node.
+    /// The history of each lock token.
+    logs: BTreeMap<String, TokenLog>,
+    /// The state of each link, keyed by client and node.
     links: BTreeMap<(usize, usize), Link>,
-    /// Tokens whose keys are deliberately left to expire.
+    /// Lock tokens whose keys the client deliberately lets expire.
     abandoned: BTreeSet<String>,
 }
 
-/// A client's requests with one token.
+/// The history of the requests that carry one lock token.
 #[derive(Debug)]
-struct Claim {
+struct TokenLog {
     client: usize,
     began: Duration,
-    /// What its round has raised counters to.
+    /// The values to which the attempt raised the fencing counters. Each value took one more round trip.
     raised: BTreeSet<NonZeroU64>,
-    /// By node.
+    /// The requests' effect on each node, keyed by the node's index.
     entries: BTreeMap<usize, Entry>,
 }
 
-/// A claim's state on one node.
+/// What one node has received for one lock token.
 #[derive(Debug, Default)]
 struct Entry {
-    /// When the node last executed an acquire.
-    acquired: Duration,
+    /// The time at which the node last answered a request to acquire the lock.
+    acquired_at: Duration,
+    /// Whether the node has executed a release.
     released: bool,
 }
 
-/// How well the network serves a client and a node.
+/// The state of the link between one client and one node.
 #[derive(Debug, Default)]
 struct Link {
-    /// How many requests will still arrive.
-    under_way: u32,
-    /// When a request was last late.
+    /// The number of requests that were not lost and that the node has not answered yet.
+    in_flight: u32,
+    /// The last time that the node answered a request more than [`LATE_AFTER`] after it was sent.
     late: Option<Duration>,
 }
 
 impl Ledger {
-    /// Records a request of a client, which may never arrive.
-    pub(super) fn begun(&mut self, now: Duration, request: &Request) {
+    /// Records that a client has issued a request. The network may still lose it.
+    pub(super) fn record_issued(&mut self, now: Duration, request: &Request) {
         let token = request.token.as_str();
-        if !self.claims.contains_key(token) {
-            let claim = Claim {
+        if !self.logs.contains_key(token) {
+            let log = TokenLog {
                 client: request.client,
                 began: now,
                 raised: BTreeSet::new(),
                 entries: BTreeMap::new(),
             };
-            self.claims.insert(token.to_owned(), claim);
+            self.logs.insert(token.to_owned(), log);
         }
         if let Verb::Raise { fence, ttl: None, .. } = request.verb
-            && let Some(claim) = self.claims.get_mut(token)
+            && let Some(log) = self.logs.get_mut(token)
         {
-            claim.raised.insert(fence);
+            log.raised.insert(fence);
         }
     }
 
-    /// When the first request with the token was sent, and how many trips its round took.
+    /// Returns the time of the first request with this lock token, and the number of round trips that the
+    /// attempt took.
     pub(super) fn round(&self, token: &str) -> Option<(Duration, usize)> {
-        self.claims.get(token).map(|claim| (claim.began, 1 + claim.raised.len()))
+        self.logs.get(token).map(|log| (log.began, 1 + log.raised.len()))
     }
 
-    /// Records a request that will arrive, even if late.
-    pub(super) fn sent(&mut self, request: &Request) {
-        self.link(request).under_way += 1;
+    /// Records that the network will deliver a request, although possibly late.
+    pub(super) fn record_in_flight(&mut self, request: &Request) {
+        self.link(request).in_flight += 1;
     }
 
-    /// Records that such a request has arrived, this long after it was sent, and whether its node executed
-    /// it.
-    pub(super) fn answered(&mut self, now: Duration, took: Duration, request: &Request, executed: bool) {
+    /// Records that a node has answered a request, `took` after the request was sent. `executed` is `false`
+    /// if the answer was an error.
+    pub(super) fn record_answered(
+        &mut self,
+        now: Duration,
+        took: Duration,
+        request: &Request,
+        executed: bool,
+    ) {
         let link = self.link(request);
-        link.under_way -= 1;
-        if took > IN_TIME {
+        link.in_flight -= 1;
+        if took > LATE_AFTER {
             link.late = Some(now);
         }
-        let Some(claim) = self.claims.get_mut(request.token.as_str()) else { return };
+        let Some(log) = self.logs.get_mut(request.token.as_str()) else { return };
         match &request.verb {
             Verb::Acquire(_) | Verb::AcquireFenced { .. } | Verb::Replace(..) => {
-                claim.entries.entry(request.node).or_default().acquired = now;
+                log.entries.entry(request.node).or_default().acquired_at = now;
             }
             Verb::Extend(_) | Verb::Shorten(_) | Verb::Raise { .. } | Verb::Annotate(_) => {}
-            Verb::Release => claim.entries.entry(request.node).or_default().released |= executed,
+            Verb::Release => log.entries.entry(request.node).or_default().released |= executed,
         }
     }
 
-    /// Records a token whose keys are deliberately left to expire.
+    /// Records that the client deliberately lets the keys with this lock token expire.
     pub(super) fn abandon(&mut self, token: &str) {
         self.abandoned.insert(token.to_owned());
     }
 
-    /// The client whose key this is, if the key should have been removed by `now`.
+    /// Returns the client that should have removed the key with this lock token from `node` by `now`. Returns
+    /// `None` if the client is not to blame for the key.
     ///
-    /// A key may remain if the network delivered the acquire late: after the release, or when the key should
-    /// have expired from the client's point of view. It may also remain if the link was bad in the last
-    /// `grace`.
+    /// The client is not to blame if it abandoned the key, or if the network delivered the acquire request
+    /// late. A late request can recreate a key after its release, or make it outlive the expiry that the
+    /// client expects. Nor is the client to blame if its link to the node has requests in flight or was slow
+    /// within the last `grace`.
     pub(super) fn owner_of_leftover(
         &self,
         now: Duration,
@@ -111,13 +124,13 @@ impl Ledger {
         token: &str,
         node: usize,
     ) -> Option<usize> {
-        let claim = self.claims.get(token)?;
-        let entry = claim.entries.get(&node)?;
-        let link = self.links.get(&(claim.client, node))?;
-        let late = entry.acquired > claim.began + IN_TIME;
-        let unserved = link.under_way > 0 || link.late.is_some_and(|late| late + grace > now);
-        let excused = late || entry.released || unserved || self.abandoned.contains(token);
-        (!excused).then_some(claim.client)
+        let log = self.logs.get(token)?;
+        let entry = log.entries.get(&node)?;
+        let link = self.links.get(&(log.client, node))?;
+        let late = entry.acquired_at > log.began + LATE_AFTER;
+        let link_was_bad = link.in_flight > 0 || link.late.is_some_and(|late| late + grace > now);
+        let excused = late || entry.released || link_was_bad || self.abandoned.contains(token);
+        (!excused).then_some(log.client)
     }
 
     fn link(&mut self, request: &Request) -> &mut Link {
@@ -125,5 +138,5 @@ impl Ledger {
     }
 }
 
-/// How long a request may take until it is executed.
-const IN_TIME: Duration = Duration::from_millis(100);
+/// A request counts as late if the node answers it more than this long after it was sent.
+const LATE_AFTER: Duration = Duration::from_millis(100);

@@ -1,4 +1,7 @@
-//! Injects faults into nodes, links and processes: one task for each kind of fault, until the calm.
+//! The nemesis, which injects faults into nodes, links and client processes. Each enabled kind of fault has
+//! its own task. The task sleeps for a random time, injects the fault at a random target, undoes the fault if
+//! it is temporary, and repeats until the phase with faults ends. Faults that affect single messages are in
+//! the `network` module.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,23 +11,25 @@ use redlock_core::{BackendErrorKind, BoxFuture, Runtime};
 use super::{
     World,
     checks::LostKeys,
-    clients::{MAX_TTL_MILLIS, NAMES, RESOURCES},
+    clients::{ALL_KEYS, MAX_TTL_MILLIS, RESOURCES},
     faults::Fault,
     fencing::Restart,
-    network::Way,
+    network::Direction,
 };
 
-/// Starts all faults of the world's mixture.
+/// Spawns a task for each kind of fault that is enabled in this run.
 pub(super) fn begin(world: &Arc<World>, seed: u64) {
     let mut seeds = ChaCha8Rng::seed_from_u64(seed.rotate_left(32));
-    let mut start = |fault: Fault, mean: u64, strike: Box<dyn Fn(Strike) -> Striking + Send>| {
-        // Drawn in any case: switching off one fault does not change the others.
-        let rng = ChaCha8Rng::from_rng(&mut seeds);
-        if world.faults.has(fault) {
-            world.state().nemeses += 1;
-            world.runtime.spawn(Box::pin(repeat(world.clone(), rng, fault, mean, strike)));
-        }
-    };
+    let mut start =
+        |fault: Fault, mean_millis: u64, inject: Box<dyn Fn(Injection) -> InjectionFuture + Send>| {
+            // Create the generator even if the fault is disabled, so that disabling one fault does not change the
+            // random choices of the others.
+            let rng = ChaCha8Rng::from_rng(&mut seeds);
+            if world.faults.has(fault) {
+                world.state().nemesis_tasks += 1;
+                world.runtime.spawn(Box::pin(repeat(world.clone(), rng, fault, mean_millis, inject)));
+            }
+        };
     start(Fault::OneWay, 1_500, Box::new(|it| Box::pin(it.one_way())));
     start(Fault::Partition, 2_000, Box::new(|it| Box::pin(it.partition())));
     start(Fault::Refuse, 1_000, Box::new(|it| Box::pin(it.refuse())));
@@ -37,58 +42,60 @@ pub(super) fn begin(world: &Arc<World>, seed: u64) {
     start(Fault::ForgetLast, 1_500, Box::new(|it| Box::pin(it.forget_last())));
     start(Fault::Jump, 1_500, Box::new(|it| Box::pin(it.jump())));
     start(Fault::Evict, 500, Box::new(|it| Box::pin(it.evict())));
-    start(Fault::Uncount, 500, Box::new(|it| Box::pin(it.uncount())));
+    start(Fault::Uncount, 500, Box::new(|it| Box::pin(it.lose_counters())));
     start(Fault::FreezeClient, 1_500, Box::new(|it| Box::pin(it.freeze_client())));
 }
 
-type Striking = BoxFuture<()>;
+type InjectionFuture = BoxFuture<()>;
 
-/// One strike of a fault.
-struct Strike {
+/// One occurrence of a fault. The async methods that take `self` by value implement the variants of
+/// [`Fault`].
+struct Injection {
     world: Arc<World>,
     rng: ChaCha8Rng,
 }
 
+/// Injects `fault` repeatedly until the phase with faults ends, with pauses of `mean_millis` on average.
 async fn repeat(
     world: Arc<World>,
     mut rng: ChaCha8Rng,
     fault: Fault,
-    mean: u64,
-    strike: Box<dyn Fn(Strike) -> Striking + Send>,
+    mean_millis: u64,
+    inject: Box<dyn Fn(Injection) -> InjectionFuture + Send>,
 ) {
     loop {
-        world.runtime.sleep(millis(rng.random_range(0..2 * mean))).await;
-        if world.is_calm() {
-            world.state().nemeses -= 1;
+        world.runtime.sleep(millis(rng.random_range(0..2 * mean_millis))).await;
+        if world.faults_have_ended() {
+            world.state().nemesis_tasks -= 1;
             return;
         }
-        world.network.strike(fault);
+        world.network.count_fault(fault);
         let rng = ChaCha8Rng::from_rng(&mut rng);
-        strike(Strike { world: world.clone(), rng }).await;
+        inject(Injection { world: world.clone(), rng }).await;
     }
 }
 
-impl Strike {
+impl Injection {
     async fn one_way(mut self) {
         let (client, node) = (self.client(), self.node());
-        let way = if self.rng.random_bool(0.5) { Way::Requests } else { Way::Replies };
-        self.world.timeline.link(self.now(), client, node, || format!("{way:?} do not pass"));
-        self.world.network.cut(client, node, way, true);
+        let direction = if self.rng.random_bool(0.5) { Direction::Requests } else { Direction::Replies };
+        self.world.timeline.link(self.now(), client, node, || format!("{direction:?} do not pass"));
+        self.world.network.cut(client, node, direction, true);
         self.wait(10, 6_000).await;
-        self.world.network.cut(client, node, way, false);
-        self.world.timeline.link(self.now(), client, node, || format!("{way:?} pass again"));
+        self.world.network.cut(client, node, direction, false);
+        self.world.timeline.link(self.now(), client, node, || format!("{direction:?} pass again"));
     }
 
     async fn partition(mut self) {
         let (client, node) = (self.client(), self.node());
-        let ways = [Way::Requests, Way::Replies];
+        let directions = [Direction::Requests, Direction::Replies];
         self.world.timeline.link(self.now(), client, node, || "are cut off from each other".to_owned());
-        ways.iter().for_each(|way| self.world.network.cut(client, node, *way, true));
+        directions.iter().for_each(|direction| self.world.network.cut(client, node, *direction, true));
         self.wait(10, 8_000).await;
         if self.rng.random_bool(0.5) {
             self.world.network.break_connection(client, node);
         }
-        ways.iter().for_each(|way| self.world.network.cut(client, node, *way, false));
+        directions.iter().for_each(|direction| self.world.network.cut(client, node, *direction, false));
         self.world.timeline.link(self.now(), client, node, || "are together again".to_owned());
     }
 
@@ -113,14 +120,16 @@ impl Strike {
     async fn kill_node(mut self) {
         let node = self.node();
         self.world.timeline.node(self.now(), node, || "is killed".to_owned());
-        self.down(node).await;
+        self.shut_down_for_a_while(node).await;
         self.world.timeline.node(self.now(), node, || "is back with its data".to_owned());
     }
 
-    async fn down(&mut self, node: usize) {
+    /// Shuts a node down for a random time, then restarts it unless it must stay down because it lost its
+    /// data.
+    async fn shut_down_for_a_while(&mut self, node: usize) {
         self.world.nodes[node].0.shut_down();
         self.wait(5, 4_000).await;
-        if !self.world.state().forgetting[node] {
+        if !self.world.state().down_until_expiry[node] {
             self.world.nodes[node].0.start();
         }
     }
@@ -128,40 +137,42 @@ impl Strike {
     async fn forget_late(mut self) {
         let node = self.node();
         let (backend, clock) = &self.world.nodes[node];
-        if self.world.state().forgetting[node] {
+        if self.world.state().down_until_expiry[node] {
             return;
         }
-        self.world.state().forgetting[node] = true;
+        self.world.state().down_until_expiry[node] = true;
         self.world.timeline.node(self.now(), node, || "is killed and loses its data".to_owned());
-        self.lose(node);
+        self.record_and_erase_data(node);
         backend.shut_down();
-        // According to every clock of the run.
+        // Keep the node down for the longest TTL plus 2%, so that the lost keys have expired by every clock
+        // in the run, despite drift.
         let delay = clock.in_true_time(self.world.max_ttl) * 102 / 100;
         self.world.runtime.sleep(delay + millis(self.rng.random_range(0..500))).await;
         self.world.checks().lost[node] = None;
         backend.start();
-        self.world.state().forgetting[node] = false;
+        self.world.state().down_until_expiry[node] = false;
         self.world.timeline.node(self.now(), node, || "is back without its data".to_owned());
     }
 
-    fn lose(&self, node: usize) {
+    /// Erases a node's data, after telling the checker which keys the node had.
+    fn record_and_erase_data(&self, node: usize) {
         let (backend, clock) = &self.world.nodes[node];
         let key = |name: &&str| {
             let (value, left) = (backend.get(name)?, backend.ttl(name)?);
             Some(((*name).to_owned(), value, self.now() + clock.in_true_time(left)))
         };
-        self.world.checks().lost[node] = Some(LostKeys { keys: NAMES.iter().filter_map(key).collect() });
+        self.world.checks().lost[node] = Some(LostKeys { keys: ALL_KEYS.iter().filter_map(key).collect() });
         self.clear(node, Restart::Late);
     }
 
-    /// Removes a node's keys, and its counters if the fencing tokens have to survive that. Returns whether
-    /// they are gone.
+    /// Removes a node's keys. Also removes its fencing counters, but only if the library promises to tolerate
+    /// that loss. Returns whether the counters were removed.
     fn clear(&self, node: usize, restart: Restart) -> bool {
         let backend = &self.world.nodes[node].0;
-        let counters = NAMES.map(|name| backend.counter(name));
+        let counters = ALL_KEYS.map(|name| backend.counter(name));
         backend.clear();
         let lost = self.world.may_lose_counters(restart);
-        for (name, counter) in NAMES.iter().zip(counters).filter(|_| !lost) {
+        for (name, counter) in ALL_KEYS.iter().zip(counters).filter(|_| !lost) {
             counter.into_iter().for_each(|counter| backend.set_counter(name, counter));
         }
         lost
@@ -174,7 +185,7 @@ impl Strike {
         process.stop();
         self.wait(1, 8_000).await;
         self.world.processes[client].resume();
-        self.world.state().resumed[client] = self.now();
+        self.world.state().resumed_at[client] = self.now();
         self.world.timeline.client(self.now(), client, || "is resumed".to_owned());
     }
 
@@ -182,15 +193,16 @@ impl Strike {
         let client = self.client();
         self.world.timeline.client(self.now(), client, || "is killed".to_owned());
         self.world.processes[client].kill();
-        self.world.killed(client);
+        self.world.client_killed(client);
     }
 
     async fn forget(mut self) {
         let node = self.node();
         self.world.timeline.node(self.now(), node, || "restarts without its data".to_owned());
         let backend = &self.world.nodes[node].0;
-        // The guard depends on the restart itself. One that is down is restarted by who killed it.
-        if self.world.guard && !self.world.state().forgetting[node] {
+        // The restart guard looks at the node's uptime, so the node must really restart. The exception is a
+        // node that `forget_late` keeps down, because that task restarts the node later.
+        if self.world.guard && !self.world.state().down_until_expiry[node] {
             backend.shut_down();
             self.clear(node, Restart::AtOnce);
             backend.start();
@@ -202,13 +214,14 @@ impl Strike {
     async fn forget_last(mut self) {
         let node = self.node();
         let backend = &self.world.nodes[node].0;
-        let keys: Vec<_> = NAMES.iter().map(|name| (*name, backend.get(name), backend.ttl(name))).collect();
-        let counters = NAMES.map(|name| backend.counter(name));
+        let keys: Vec<_> =
+            ALL_KEYS.iter().map(|name| (*name, backend.get(name), backend.ttl(name))).collect();
+        let counters = ALL_KEYS.map(|name| backend.counter(name));
         self.world.runtime.sleep(millis(1_000)).await;
         self.world.timeline.node(self.now(), node, || "restarts without the last second".to_owned());
         let backend = &self.world.nodes[node].0;
         if self.clear(node, Restart::AtOnce) {
-            for (name, counter) in NAMES.iter().zip(counters) {
+            for (name, counter) in ALL_KEYS.iter().zip(counters) {
                 counter.into_iter().for_each(|counter| backend.set_counter(name, counter));
             }
         }
@@ -233,10 +246,10 @@ impl Strike {
         self.world.nodes[node].0.remove(name);
     }
 
-    async fn uncount(mut self) {
+    async fn lose_counters(mut self) {
         let node = self.node();
         self.world.timeline.node(self.now(), node, || "loses its counters".to_owned());
-        NAMES.iter().for_each(|name| self.world.nodes[node].0.remove_counter(name));
+        ALL_KEYS.iter().for_each(|name| self.world.nodes[node].0.remove_counter(name));
     }
 
     async fn freeze_client(mut self) {
@@ -245,7 +258,7 @@ impl Strike {
         self.world.processes[client].freeze();
         self.wait(1, 8_000).await;
         self.world.processes[client].thaw();
-        self.world.state().resumed[client] = self.now();
+        self.world.state().resumed_at[client] = self.now();
         self.world.timeline.client(self.now(), client, || "continues, with its clocks".to_owned());
     }
 
@@ -257,10 +270,11 @@ impl Strike {
         self.rng.random_range(0..self.world.nodes.len())
     }
 
-    /// Mostly short, sometimes long.
-    async fn wait(&mut self, least: u64, most: u64) {
-        let most = if self.rng.random_bool(0.7) { most / 10 } else { most };
-        let wait = millis(self.rng.random_range(least..most.max(least + 1)));
+    /// Sleeps for a random time between `min_millis` and `max_millis`. To favor short faults, 70% of the
+    /// calls use only 10% of `max_millis` as the upper limit.
+    async fn wait(&mut self, min_millis: u64, max_millis: u64) {
+        let max_millis = if self.rng.random_bool(0.7) { max_millis / 10 } else { max_millis };
+        let wait = millis(self.rng.random_range(min_millis..max_millis.max(min_millis + 1)));
         self.world.runtime.sleep(wait).await;
     }
 

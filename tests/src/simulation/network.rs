@@ -1,4 +1,8 @@
-//! The network between clients and nodes: a connection for each pair, and the faults of its messages.
+//! Simulates the network between clients and nodes, including its faults.
+//!
+//! Each client has one connection to each node, and a task delivers that connection's requests in order.
+//! Random faults delay, lose or duplicate messages, and replace connections, which lets new requests overtake
+//! old ones. The nemesis (the tasks that inject the other faults) can also block either direction of a link.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +24,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use self::wire::Wire;
 use super::{
-    faults::{Dice, Fault, Faults, Struck},
+    faults::{Fault, FaultCounts, FaultRngs, Faults},
     ledger::Ledger,
     timeline::Timeline,
 };
@@ -33,52 +37,61 @@ mod wire;
 pub(super) struct Network(Arc<Shared>);
 
 struct Shared {
-    /// Its own process.
+    /// The process that runs the network's tasks. It belongs to no client, so messages keep moving while
+    /// their sender is paused.
     runtime: SimRuntime,
     nodes: Vec<MemoryBackend>,
     timeline: Timeline,
-    /// Whether a node has received a request since somebody asked.
-    has_reached_a_node: AtomicBool,
+    /// Whether any node has received a request since the last call to [`Network::take_reached_node`].
+    reached_node: AtomicBool,
     state: Mutex<State>,
 }
 
 struct State {
     faults: Faults,
-    dice: Dice,
-    /// Messages that were lost silently: their senders wait.
-    limbo: Vec<Message>,
+    rngs: FaultRngs,
+    /// Messages that were lost silently. Keeping them here keeps their reply channels open, so the client
+    /// sees a timeout instead of a connection reset.
+    silently_lost: Vec<Message>,
     links: BTreeMap<(usize, usize), Link>,
     ledger: Ledger,
-    struck: Struck,
+    injected: FaultCounts,
     requests: u64,
 }
 
 /// The link between one client and one node.
 struct Link {
-    /// Its connection. The task at the other end delivers the messages in order.
+    /// The sending end of the current connection, or `None` if the next request must open a new connection.
     connection: Option<mpsc::UnboundedSender<Message>>,
-    /// The cuts of both directions, counted because they may overlap.
-    requests_cut: Arc<Cut>,
-    replies_cut: Arc<Cut>,
-    /// The time that every message needs in each direction, before jitter.
+    /// The gate that blocks requests during a partition.
+    request_gate: Arc<Gate>,
+    /// The gate that blocks replies during a partition.
+    reply_gate: Arc<Gate>,
+    /// The one-way latency of every message, before jitter is added.
     distance: Duration,
 }
 
-/// Lets no message pass while it is cut. Not tokio's `watch`, as the seed does not decide its wake-up order.
+/// Blocks the messages in one direction of a link during a partition.
+///
+/// This type does not use tokio's `watch` channel, because that channel wakes its receivers in an order that
+/// the seed does not determine.
 #[derive(Default)]
-struct Cut {
+struct Gate {
+    /// The number of partitions that currently block this direction. Partitions can overlap.
     cuts: AtomicU32,
-    mended: Notify,
+    reopened: Notify,
 }
 
+/// A request in transit, together with the channel for its reply.
 #[derive(Clone)]
 struct Message {
     request: Request,
     sent: Duration,
-    /// The earliest delivery.
+    /// The earliest time at which the request may reach its node.
     due: Duration,
     answer: Arc<Mutex<Option<oneshot::Sender<Answer>>>>,
-    resends: u32,
+    /// The number of times that the request may still be retransmitted.
+    resends_left: u32,
 }
 
 #[derive(Clone)]
@@ -88,10 +101,11 @@ pub(super) struct Request {
     pub(super) verb: Verb,
     pub(super) resources: Resources,
     pub(super) token: Token,
-    /// Whether it is a reader's.
+    /// Whether the request is for a shared (read) lock.
     pub(super) shared: bool,
 }
 
+/// The backend operation that a request asks for, with its arguments.
 #[derive(Clone, Debug)]
 pub(super) enum Verb {
     Acquire(Duration),
@@ -102,16 +116,16 @@ pub(super) enum Verb {
     },
     Extend(Duration),
     Shorten(Duration),
-    /// With a TTL, an extension.
+    /// Raises the fencing counter. If `ttl` is set, also extends the lock.
     Raise {
         fence: NonZeroU64,
         ttl: Option<Duration>,
         counter_ttl: Option<Duration>,
     },
-    /// The token to replace.
+    /// Replaces the given old lock token with the request's token, and sets a new TTL.
     Replace(Token, Duration),
     Release,
-    /// Without a text, the note is removed.
+    /// Sets the lock's note, or removes the note if the text is `None`.
     Annotate(Option<String>),
 }
 
@@ -126,9 +140,9 @@ pub(super) enum Reply {
     Annotated,
 }
 
-/// A direction of a link.
+/// One direction of a link. The variant names appear in the output of `simulate --trace`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Direction {
     Requests,
     Replies,
 }
@@ -143,85 +157,86 @@ impl Network {
     ) -> Self {
         let state = State {
             faults,
-            dice: Dice::new(seed),
-            limbo: Vec::new(),
+            rngs: FaultRngs::new(seed),
+            silently_lost: Vec::new(),
             links: BTreeMap::new(),
             ledger: Ledger::default(),
-            struck: Struck::default(),
+            injected: FaultCounts::default(),
             requests: 0,
         };
-        let has_reached_a_node = AtomicBool::new(false);
-        Self(Arc::new(Shared { runtime, nodes, timeline, has_reached_a_node, state: Mutex::new(state) }))
+        let reached_node = AtomicBool::new(false);
+        Self(Arc::new(Shared { runtime, nodes, timeline, reached_node, state: Mutex::new(state) }))
     }
 
-    /// A client's connection to a node.
+    /// Creates the backend through which `client` talks to `node`.
     pub(super) fn wire(&self, process: SimRuntime, client: usize, node: usize) -> Wire {
         Wire { network: self.clone(), process, client, node, name: format!("node {node}") }
     }
 
-    /// Sets the time that every message between a client and a node needs in each direction.
+    /// Sets the one-way latency between a client and a node.
     pub(super) fn set_distance(&self, client: usize, node: usize, one_way: Duration) {
         self.state().link(client, node).distance = one_way;
     }
 
-    /// Cuts or mends one direction of a link. Cuts are counted.
-    pub(super) fn cut(&self, client: usize, node: usize, way: Way, cut: bool) {
+    /// Blocks or unblocks one direction of a link. Messages pass again only when every block has been lifted.
+    pub(super) fn cut(&self, client: usize, node: usize, direction: Direction, cut: bool) {
         let mut state = self.state();
         let link = state.link(client, node);
-        let passage = match way {
-            Way::Requests => &link.requests_cut,
-            Way::Replies => &link.replies_cut,
+        let gate = match direction {
+            Direction::Requests => &link.request_gate,
+            Direction::Replies => &link.reply_gate,
         };
         if cut {
-            passage.cuts.fetch_add(1, Ordering::Relaxed);
-        } else if passage.cuts.fetch_sub(1, Ordering::Relaxed) == 1 {
-            passage.mended.notify_waiters();
+            gate.cuts.fetch_add(1, Ordering::Relaxed);
+        } else if gate.cuts.fetch_sub(1, Ordering::Relaxed) == 1 {
+            gate.reopened.notify_waiters();
         }
     }
 
-    /// Replaces a connection: the messages on the old one arrive late, or not at all.
+    /// Makes the next request open a new connection. Requests on the old connection are still delivered, so
+    /// newer requests can overtake them.
     pub(super) fn break_connection(&self, client: usize, node: usize) {
         let mut state = self.state();
         state.link(client, node).connection = None;
     }
 
-    /// The process of the messages under way.
+    /// Returns the ID of the process that delivers messages.
     pub(super) fn process(&self) -> ProcessId {
         self.0.runtime.process_id()
     }
 
-    /// Whether a node has received a request since the last call.
-    pub(super) fn has_reached_a_node(&self) -> bool {
-        self.0.has_reached_a_node.swap(false, Ordering::Relaxed)
+    /// Returns whether any node has received a request since the previous call.
+    pub(super) fn take_reached_node(&self) -> bool {
+        self.0.reached_node.swap(false, Ordering::Relaxed)
     }
 
-    /// Ends all faults of the network.
-    pub(super) fn calm(&self) {
+    /// Stops injecting faults into messages.
+    pub(super) fn end_faults(&self) {
         self.state().faults = Faults::NONE;
     }
 
-    /// Ends all connections. Messages under way still arrive.
+    /// Closes all connections, so that their tasks end. Messages in flight still arrive.
     pub(super) fn close(&self) {
         let mut state = self.state();
-        let gone = (std::mem::take(&mut state.links), std::mem::take(&mut state.limbo));
+        let gone = (std::mem::take(&mut state.links), std::mem::take(&mut state.silently_lost));
         drop(state);
         drop(gone);
     }
 
-    pub(super) fn struck(&self) -> Struck {
-        self.state().struck
+    pub(super) fn injected(&self) -> FaultCounts {
+        self.state().injected
     }
 
-    pub(super) fn strike(&self, fault: Fault) {
-        self.state().struck.count(fault);
+    pub(super) fn count_fault(&self, fault: Fault) {
+        self.state().injected.count(fault);
     }
 
-    /// The ledger of the requests that have reached the nodes.
-    pub(super) fn ledger<T>(&self, look: impl FnOnce(&mut Ledger) -> T) -> T {
-        look(&mut self.state().ledger)
+    /// Calls `f` with the ledger, which records the requests that were sent and answered.
+    pub(super) fn ledger<T>(&self, f: impl FnOnce(&mut Ledger) -> T) -> T {
+        f(&mut self.state().ledger)
     }
 
-    /// How many requests clients have sent.
+    /// Returns the number of requests that the clients have sent.
     pub(super) fn requests(&self) -> u64 {
         self.state().requests
     }
@@ -230,91 +245,96 @@ impl Network {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a request on its connection, and returns the receiver of the reply.
+    /// Sends a new request, and returns the channel on which the reply will arrive.
     fn send(&self, request: Request) -> oneshot::Receiver<Answer> {
         let (sender, receiver) = oneshot::channel();
         let now = self.0.runtime.elapsed();
         let mut state = self.state();
         state.requests += 1;
-        state.ledger.begun(now, &request);
+        state.ledger.record_issued(now, &request);
         drop(state);
         self.transmit(Message {
             request,
             sent: Duration::ZERO,
             due: Duration::ZERO,
             answer: Arc::new(Mutex::new(Some(sender))),
-            resends: RESENDS,
+            resends_left: MAX_RESENDS,
         });
         receiver
     }
 
+    /// Puts a new or retransmitted message on its connection, after randomly delaying, losing or duplicating
+    /// it.
     fn transmit(&self, mut message: Message) {
         let now = self.0.runtime.elapsed();
         let (client, node) = (message.request.client, message.request.node);
         let mut state = self.state();
         message.sent = now;
         message.due = now + state.latency(client, node);
-        if state.strikes(Fault::Delay, 0.01) {
-            message.due += state.dice.of(Fault::Delay).random_range(Duration::from_millis(10)..LONG);
+        if state.should_inject(Fault::Delay, 0.01) {
+            message.due +=
+                state.rngs.for_fault(Fault::Delay).random_range(Duration::from_millis(10)..MAX_DELAY);
         }
-        if state.strikes(Fault::Reconnect, 0.005) {
+        if state.should_inject(Fault::Reconnect, 0.005) {
             state.link(client, node).connection = None;
         }
-        if state.strikes(Fault::Lose, 0.01) {
+        if state.should_inject(Fault::Lose, 0.01) {
             state.link(client, node).connection = None;
             self.0.timeline.request(now, &message.request, "is lost");
-            if state.dice.of(Fault::Lose).random_bool(0.5) {
-                state.limbo.push(message);
+            if state.rngs.for_fault(Fault::Lose).random_bool(0.5) {
+                state.silently_lost.push(message);
             }
             return;
         }
-        if state.strikes(Fault::Duplicate, 0.01) {
-            state.ledger.sent(&message.request);
+        if state.should_inject(Fault::Duplicate, 0.01) {
+            state.ledger.record_in_flight(&message.request);
             let copy = Message {
-                due: message.due + state.dice.of(Fault::Duplicate).random_range(Duration::ZERO..LONG),
+                due: message.due
+                    + state.rngs.for_fault(Fault::Duplicate).random_range(Duration::ZERO..MAX_DELAY),
                 answer: Arc::default(),
                 ..message.clone()
             };
             let network = self.clone();
             self.0.runtime.spawn(Box::pin(async move {
-                network.deliver_at(copy).await;
+                network.deliver_when_due(copy).await;
             }));
         }
-        state.ledger.sent(&message.request);
+        state.ledger.record_in_flight(&message.request);
         let connected = state.link(client, node).connection.clone();
         let connection = connected.unwrap_or_else(|| {
             let (sender, receiver) = mpsc::unbounded_channel();
             state.link(client, node).connection = Some(sender.clone());
-            self.0.runtime.spawn(Box::pin(self.clone().carry(receiver)));
+            self.0.runtime.spawn(Box::pin(self.clone().run_connection(receiver)));
             sender
         });
         drop(state);
-        // The receiver lives as long as the sender.
+        // Sending cannot fail, because the delivery task keeps the receiver until all senders are dropped.
         let _ = connection.send(message);
     }
 
-    /// One connection, which delivers in order.
-    async fn carry(self, mut messages: mpsc::UnboundedReceiver<Message>) {
+    /// Delivers the messages of one connection in order, until the connection is closed.
+    async fn run_connection(self, mut messages: mpsc::UnboundedReceiver<Message>) {
         while let Some(message) = messages.recv().await {
-            self.deliver_at(message).await;
+            self.deliver_when_due(message).await;
         }
     }
 
-    /// Delivers a request to its node, and leaves the reply to a task, so the next request need not wait for
-    /// it.
-    async fn deliver_at(&self, message: Message) {
+    /// Waits until the message is due and the link is open, then passes the request to its node. A separate
+    /// task handles the reply, so the next request on the connection does not have to wait for that reply.
+    async fn deliver_when_due(&self, message: Message) {
         let runtime = &self.0.runtime;
-        let early = message.due.saturating_sub(runtime.elapsed());
-        runtime.sleep(early).await;
+        let until_due = message.due.saturating_sub(runtime.elapsed());
+        runtime.sleep(until_due).await;
         let (client, node) = (message.request.client, message.request.node);
-        let cut = self.state().link(client, node).requests_cut.clone();
-        cut.passable().await;
+        let gate = self.state().link(client, node).request_gate.clone();
+        gate.until_open().await;
         self.0.timeline.request(runtime.elapsed(), &message.request, "arrives");
         let request = message.request.clone();
         let backend = self.0.nodes[node].clone();
-        let mut running: BoxFuture<Answer> = Box::pin(async move { run(&backend, &request).await });
-        self.0.has_reached_a_node.store(true, Ordering::Relaxed);
-        // The first poll puts it into the node's inbox.
+        let mut running: BoxFuture<Answer> = Box::pin(async move { execute(&backend, &request).await });
+        self.0.reached_node.store(true, Ordering::Relaxed);
+        // Poll once here, because the first poll queues the request at the node. This keeps the requests of a
+        // connection in order.
         if let Poll::Ready(answer) = poll_once(&mut running).await {
             running = Box::pin(async { answer });
         }
@@ -323,49 +343,51 @@ impl Network {
             let answer = running.await;
             let now = network.0.runtime.elapsed();
             let took = now - message.sent;
-            network.ledger(|ledger| ledger.answered(now, took, &message.request, answer.is_ok()));
+            network.ledger(|ledger| ledger.record_answered(now, took, &message.request, answer.is_ok()));
             network.reply(message, answer).await;
         }));
     }
 
+    /// Carries a reply back to the client. If the reply is lost, the request may be retransmitted.
     async fn reply(&self, message: Message, answer: Answer) {
         let runtime = &self.0.runtime;
         let (client, node) = (message.request.client, message.request.node);
-        let (latency, lost, again, cut) = {
+        let (latency, lost, resend, gate) = {
             let mut state = self.state();
-            let lost = state.strikes(Fault::LoseReply, 0.02);
-            let again = lost && message.resends > 0 && state.strikes(Fault::Resend, 0.5);
+            let lost = state.should_inject(Fault::LoseReply, 0.02);
+            let resend = lost && message.resends_left > 0 && state.should_inject(Fault::Resend, 0.5);
             if lost {
                 state.link(client, node).connection = None;
             }
-            (state.latency(client, node), lost, again, state.link(client, node).replies_cut.clone())
+            (state.latency(client, node), lost, resend, state.link(client, node).reply_gate.clone())
         };
         runtime.sleep(latency).await;
-        if again {
-            self.transmit(Message { resends: message.resends - 1, ..message });
+        if resend {
+            self.transmit(Message { resends_left: message.resends_left - 1, ..message });
             return;
         }
         if lost {
             return;
         }
-        cut.passable().await;
+        gate.until_open().await;
         let waiting = message.answer.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(waiting) = waiting {
             self.0.timeline.answer(runtime.elapsed(), &message.request, &answer);
-            // The sender no longer waits, so the reply is late.
+            // Sending fails if the client has stopped waiting. The late reply is then discarded.
             let _ = waiting.send(answer);
         }
     }
 }
 
-impl Cut {
-    async fn passable(&self) {
+impl Gate {
+    /// Waits until no partition blocks this direction.
+    async fn until_open(&self) {
         loop {
-            let mended = self.mended.notified();
+            let reopened = self.reopened.notified();
             if self.cuts.load(Ordering::Relaxed) == 0 {
                 return;
             }
-            mended.await;
+            reopened.await;
         }
     }
 }
@@ -374,27 +396,30 @@ impl State {
     fn link(&mut self, client: usize, node: usize) -> &mut Link {
         self.links.entry((client, node)).or_insert_with(|| Link {
             connection: None,
-            requests_cut: Arc::default(),
-            replies_cut: Arc::default(),
+            request_gate: Arc::default(),
+            reply_gate: Arc::default(),
             distance: Duration::ZERO,
         })
     }
 
-    fn strikes(&mut self, fault: Fault, probability: f64) -> bool {
-        // Drawn in any case: a run without the fault is the same until the fault would have struck.
-        let strikes = self.dice.of(fault).random_bool(probability) && self.faults.has(fault);
-        if strikes {
-            self.struck.count(fault);
+    /// Decides at random whether `fault` occurs now, and counts the fault if it does.
+    fn should_inject(&mut self, fault: Fault, probability: f64) -> bool {
+        // Draw the random number even if the fault is disabled. Runs with and without the fault then stay
+        // identical until the fault first occurs.
+        let inject = self.rngs.for_fault(fault).random_bool(probability) && self.faults.has(fault);
+        if inject {
+            self.injected.count(fault);
         }
-        strikes
+        inject
     }
 
     fn latency(&mut self, client: usize, node: usize) -> Duration {
-        self.link(client, node).distance + Duration::from_micros(self.dice.latency.random_range(50..2_000))
+        self.link(client, node).distance + Duration::from_micros(self.rngs.latency.random_range(50..2_000))
     }
 }
 
-async fn run(node: &MemoryBackend, request: &Request) -> Answer {
+/// Executes a request on a node. The node gets no timeout, because the client's [`Wire`] enforces it.
+async fn execute(node: &MemoryBackend, request: &Request) -> Answer {
     let Request { resources, token, shared, .. } = request;
     let shared = *shared;
     match &request.verb {
@@ -446,7 +471,7 @@ async fn run(node: &MemoryBackend, request: &Request) -> Answer {
     }
 }
 
-/// How often the client library retransmits a request.
-const RESENDS: u32 = 3;
-/// The longest delay of a message: far longer than any TTL.
-const LONG: Duration = Duration::from_secs(15);
+/// The maximum number of times that the simulated Redis client retransmits a request.
+const MAX_RESENDS: u32 = 3;
+/// The longest delay that a fault adds to a message. It is far longer than the TTLs of most runs.
+const MAX_DELAY: Duration = Duration::from_secs(15);

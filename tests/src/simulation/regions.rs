@@ -12,14 +12,14 @@ use redlock_core::{Error, MemoryBackend, Redlock, Runtime as _};
 use super::{faults::Faults, network::Network, timeline::Timeline};
 use crate::sim_runtime::Sim;
 
-/// The distances between the clients and the servers.
+/// The placement of clients and servers for one simultaneous start.
 #[derive(Clone, Debug)]
 pub struct Regions {
     /// For each client, the round-trip time to each server. Every message also has up to 2 ms of jitter.
     pub round_trips: Vec<Vec<Duration>>,
-    /// How the last server fails, if it does.
+    /// How the last server in the list fails, or `None` if all servers work.
     pub outage: Option<Outage>,
-    /// The longest time by which a client starts late.
+    /// Each client starts after a random delay shorter than this duration.
     pub start_within: Duration,
 }
 
@@ -47,7 +47,7 @@ impl Regions {
         Self { round_trips, outage, start_within: Duration::from_millis(rng.random_range(1..50)) }
     }
 
-    /// Lets every client call `try_lock` once.
+    /// Makes every client call `try_lock` once, at almost the same time.
     ///
     /// # Errors
     ///

@@ -1,29 +1,33 @@
-//! What a run came to, or which check failed.
+//! The results of a run. A successful run returns a [`Summary`] with statistics, which show that the run
+//! exercised the intended faults and outcomes. A failed run returns a [`Violation`].
 
 use std::{fmt, time::Duration};
 
-use super::Struck;
+use super::FaultCounts;
 
-/// The result of a run.
+/// The statistics of a run that passed all checks, or the sum of several such runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// How often there was each [`Outcome`].
-    pub outcomes: [u64; Outcome::NUMBER],
-    /// All outcomes in their order, by client.
-    pub course: Vec<Vec<Outcome>>,
-    /// How often each fault struck.
-    pub struck: Struck,
-    /// How often two clients held one resource: only if faults break an assumption of the lock.
+    /// The number of times that each [`Outcome`] occurred, indexed by `outcome as usize`.
+    pub outcomes: [u64; Outcome::COUNT],
+    /// For each client, the outcomes of its operations in the order in which they occurred.
+    pub outcomes_by_client: Vec<Vec<Outcome>>,
+    /// The number of times that each fault was injected.
+    pub injected: FaultCounts,
+    /// The number of times that two clients held the same resource at once. This is zero unless the faults
+    /// break an assumption of the lock.
     pub overlaps: u64,
-    /// Requests that clients sent.
+    /// The number of requests that the clients sent.
     pub requests: u64,
-    /// Locks with a fencing token, except those of routines, by trips: 1, 2, and more.
-    pub trips: [u64; 3],
-    /// How often fencing tokens were not in order: only if faults break an assumption of theirs.
-    pub disorders: u64,
+    /// The number of fenced locks that took one, two, and more than two round trips to acquire. Locks
+    /// acquired through `using` are not counted.
+    pub round_trips: [u64; 3],
+    /// The number of fencing tokens that were duplicated or out of order. This is zero unless the faults
+    /// break an assumption of fencing tokens.
+    pub misordered_tokens: u64,
 }
 
-/// The outcome of a client's operation.
+/// The outcome of a client's operation. `simulate` prints the variant names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs)]
 pub enum Outcome {
@@ -32,17 +36,18 @@ pub enum Outcome {
     NoQuorum,
     Lost,
     Unlocked,
-    /// Unlocked before its minimum hold had passed.
+    /// The lock was unlocked before its `min_hold` had passed, so its keys stay on the nodes.
     Kept,
+    /// A closure passed to `using` ran to completion.
     Used,
     Cancelled,
 }
 
 impl Outcome {
-    pub(super) const NUMBER: usize = 8;
+    pub(super) const COUNT: usize = 8;
 
     /// All outcomes.
-    pub const ALL: [Self; Self::NUMBER] = [
+    pub const ALL: [Self; Self::COUNT] = [
         Self::Won,
         Self::Contended,
         Self::NoQuorum,
@@ -55,27 +60,27 @@ impl Outcome {
 }
 
 impl Summary {
-    /// Adds the numbers of another run.
+    /// Adds the counts of another run to this summary. `outcomes_by_client` is not merged.
     pub fn add(&mut self, other: &Self) {
         for (mine, theirs) in self.outcomes.iter_mut().zip(other.outcomes) {
             *mine += theirs;
         }
-        self.struck.add(&other.struck);
+        self.injected.add(&other.injected);
         self.overlaps += other.overlaps;
         self.requests += other.requests;
-        self.trips.iter_mut().zip(other.trips).for_each(|(mine, theirs)| *mine += theirs);
-        self.disorders += other.disorders;
+        self.round_trips.iter_mut().zip(other.round_trips).for_each(|(mine, theirs)| *mine += theirs);
+        self.misordered_tokens += other.misordered_tokens;
     }
 }
 
-/// A check that failed: a bug.
+/// A failed check, which indicates a bug.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// The run.
+    /// The seed of the run that failed.
     pub seed: u64,
-    /// The true time since its start.
+    /// The simulated time from the start of the run to the failure.
     pub at: Duration,
-    /// The failed check.
+    /// A description of the failure.
     pub what: String,
 }
 

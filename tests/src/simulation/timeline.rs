@@ -1,4 +1,5 @@
-//! The events of a run, one line each, to understand a run.
+//! Records the events of a run as lines of text, for debugging a failed seed with `simulate --trace`.
+//! Recording is off by default. Callers pass closures, so no text is formatted unless it is recorded.
 
 use std::{
     fmt,
@@ -10,11 +11,11 @@ use redlock_core::{AcquireReply, FencedReply, ReleaseReply};
 
 use super::network::{Answer, Reply, Request, Verb};
 
-/// Lines, if the events are recorded; otherwise it costs nothing.
+/// A shared log of events. The default value discards all events without formatting them.
 #[derive(Clone, Debug, Default)]
 pub struct Timeline(Option<Arc<Mutex<Vec<Line>>>>);
 
-/// One event.
+/// One event, with its time and the client and node that it concerns.
 #[derive(Clone, Debug)]
 pub struct Line {
     at: Duration,
@@ -24,13 +25,13 @@ pub struct Line {
 }
 
 impl Timeline {
-    /// A timeline that records the events.
+    /// Creates a timeline that records events.
     #[must_use]
-    pub fn kept() -> Self {
+    pub fn recording() -> Self {
         Self(Some(Arc::default()))
     }
 
-    /// All lines so far.
+    /// Returns the events that were recorded so far.
     #[must_use]
     pub fn lines(&self) -> Vec<Line> {
         let lines = self.0.as_ref().map(|lines| lines.lock().unwrap_or_else(PoisonError::into_inner).clone());
@@ -77,11 +78,11 @@ impl Timeline {
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let who = |name: &str, number: Option<usize>| {
+        let label = |name: &str, number: Option<usize>| {
             number.map_or(String::new(), |number| format!("{name} {number}"))
         };
         let millis = self.at.as_secs_f64() * 1_000.0;
-        let (client, node) = (who("client", self.client), who("node", self.node));
+        let (client, node) = (label("client", self.client), label("node", self.node));
         write!(f, "{millis:>12.3} ms  {client:<9} {node:<7} {}", self.text)
     }
 }

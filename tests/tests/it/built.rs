@@ -1,25 +1,30 @@
-//! The programs of other packages, built as the tests were.
+//! Builds the programs that some tests run but that belong to other packages, such as the `redlock` command.
+//! Cargo does not tell a test where another package's binaries are, so the test invokes Cargo itself, with
+//! the same profile and target directory as the running test binary.
 
 use std::{env, path::PathBuf, process::Command};
 
-/// Runs `cargo` with these arguments, and returns the folder of what it has built. The packages and features
-/// are those of `./tests/run`: with others, all dependencies would be built again.
+/// Runs `cargo` with `arguments`, and returns the output directory, such as `target/debug`.
+///
+/// The build selects the same packages and features as `./tests/run`. With a different selection, Cargo would
+/// rebuild all dependencies.
 pub(crate) fn built(arguments: &str) -> PathBuf {
-    // target/debug/deps/it-...
-    let folder = env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned();
+    // The test binary is `target/<profile>/deps/it-<hash>`, so the output directory is two levels up.
+    let output_dir = env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned();
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| env!("CARGO").into()));
     cargo.args(format!("{arguments} --workspace --features redlock-tests/telemetry --locked").split(' '));
-    cargo.arg("--target-dir").arg(folder.parent().unwrap());
-    // Build scripts that read these would run again, and everything that depends on them would be rebuilt.
+    cargo.arg("--target-dir").arg(output_dir.parent().unwrap());
+    // Remove the variables that Cargo set for this test. Build scripts that read them would see a change and
+    // run again, and every crate that depends on those scripts would be rebuilt.
     for (name, _) in env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|start| name.to_string_lossy().starts_with(start)) {
             cargo.env_remove(name);
         }
     }
-    if folder.ends_with("release") {
+    if output_dir.ends_with("release") {
         cargo.arg("--release");
     }
-    let built = cargo.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
-    assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
-    folder
+    let output = cargo.current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    output_dir
 }

@@ -1,4 +1,6 @@
-//! The checks of the long run detect violations: these runs break the assumptions on purpose.
+//! Tests the chaos run, in which worker processes compete for locks on real servers while faults are
+//! injected. Two tests break mutual exclusion on purpose, to show that the run's checker detects violations.
+//! A third test injects only faults that the lock must survive, and expects no violation.
 
 use std::{path::Path, time::Duration};
 
@@ -8,8 +10,8 @@ use redlock_tests::{
 };
 use tempfile::TempDir;
 
-/// The most that a test makes until it has seen what it wants.
-const RUNS: usize = 20;
+/// The maximum number of chaos runs that a test makes while waiting for the expected violation.
+const MAX_RUNS: usize = 20;
 
 fn short_run(faults: Vec<Fault>, broken: Option<Broken>) -> Report {
     let folder = TempDir::new().unwrap();
@@ -29,10 +31,11 @@ fn short_run(faults: Vec<Fault>, broken: Option<Broken>) -> Report {
 }
 
 #[test]
-fn overlaps_and_lost_updates_are_detected_when_workers_do_not_exclude_each_other() {
+fn checker_detects_overlaps_and_lost_updates_without_mutual_exclusion() {
     let mut violations = Vec::new();
-    // On a busy machine, one run may have too few holds for both.
-    let seen = (0..RUNS).any(|_| {
+    // On a busy machine, the workers of a single run may acquire too few locks to cause both kinds of
+    // violation, so collect the violations of several runs.
+    let seen = (0..MAX_RUNS).any(|_| {
         violations.extend(short_run(vec![], Some(Broken::OwnLocks)).verdict.violations);
         violations.iter().any(|found| matches!(found, Violation::Overlap { .. }))
             && violations.iter().any(|found| matches!(found, Violation::LostUpdate { .. }))
@@ -41,17 +44,18 @@ fn overlaps_and_lost_updates_are_detected_when_workers_do_not_exclude_each_other
 }
 
 #[test]
-fn two_holders_are_detected_when_all_nodes_lose_their_data() {
-    // The flush shows only while one worker holds a lock and another requests it, which is usually so.
-    let seen = (0..RUNS).any(|_| !short_run(vec![Fault::Flush], None).verdict.violations.is_empty());
-    assert!(seen, "nothing was seen in {RUNS} runs");
+fn checker_detects_two_holders_when_all_nodes_lose_their_data() {
+    // Flushing the servers causes a violation only if one worker holds a lock while another worker requests
+    // it. That is usually the case, but not always, so allow several runs.
+    let seen = (0..MAX_RUNS).any(|_| !short_run(vec![Fault::Flush], None).verdict.violations.is_empty());
+    assert!(seen, "no violation was detected in {MAX_RUNS} runs");
 }
 
 #[test]
-fn a_short_run_with_survivable_faults_has_no_violation() {
+fn survivable_faults_cause_no_violation() {
     let Report { verdict, complaints, .. } = short_run(Fault::survivable(), None);
     assert_eq!(verdict.violations, []);
     assert!(verdict.holds > 0 && verdict.writes > 0, "{verdict:?}");
-    let of_tokens = |complaint: &&String| complaint.contains("fencing token");
-    assert_eq!(complaints.iter().find(of_tokens), None);
+    let is_about_fencing = |complaint: &&String| complaint.contains("fencing token");
+    assert_eq!(complaints.iter().find(is_about_fencing), None);
 }

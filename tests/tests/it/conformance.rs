@@ -1,5 +1,7 @@
-//! The conformance suite passes a backend that keeps the contract, and finds each defect with the check that
-//! is for it.
+//! Tests the conformance suite, which authors of custom backends run to verify the `LockBackend` contract.
+//! The suite must accept a correct backend, detect faulty backends, and explain each violation clearly.
+//! `defects` lists the faults together with the check that should detect each fault, and `defective` provides
+//! the backend that injects them.
 
 use std::collections::BTreeSet;
 
@@ -7,49 +9,54 @@ use redlock_core::{
     LockBackend,
     conformance::{self, Suite, Violation, Violations},
 };
-use redlock_tests::harness::{Harness, Plain};
+use redlock_tests::harness::{Harness, MinimalBackend};
 
 use self::{
-    defective::{Defective, Verb, Wrong},
+    defective::{Defective, Fault, Verb},
     defects::{DEFECTS, Defect},
 };
 
 mod defective;
 mod defects;
 
-/// What the check that is for a defect says about it.
-fn found(defect: &Defect) -> Option<Violation> {
+/// Runs the check that should detect `defect` against a backend that has the defect. Returns the violation,
+/// or `None` if the check missed the defect.
+fn run_check_for(defect: &Defect) -> Option<Violation> {
     Harness::new(1).test(async |harness| {
-        let backend = Defective::new(harness, defect.verb, defect.wrong);
+        let backend = Defective::new(harness, defect.verb, defect.fault);
         let (node, second) = (&backend.node, backend.second());
         (defect.run)(&Suite::new(&backend, &harness.runtime).node(node).second(&second)).await.err()
     })
 }
 
-fn defect(what: &str) -> &'static Defect {
-    DEFECTS.iter().find(|defect| defect.what == what).unwrap()
+/// Returns the first defect in `DEFECTS` that has this description.
+fn defect(description: &str) -> &'static Defect {
+    DEFECTS.iter().find(|defect| defect.description == description).unwrap()
 }
 
+/// Also verifies that the backend passes when it has no defect, and that `DEFECTS` has at least one defect
+/// for every check in the suite.
 #[test]
-fn every_defect_is_found_as_a_violation_of_its_clause_and_every_check_finds_one() {
+fn every_defect_is_detected_by_its_check_with_the_right_clause() {
     let is_missed = |defect: &&Defect| {
-        let found = found(defect).map(|violation| (violation.clause(), violation.check()));
-        found != Some((defect.clause, defect.check))
+        let reported = run_check_for(defect).map(|violation| (violation.clause(), violation.check()));
+        reported != Some((defect.clause, defect.check))
     };
-    let missed: Vec<_> = DEFECTS.iter().filter(is_missed).map(|defect| (defect.verb, defect.what)).collect();
+    let missed: Vec<_> =
+        DEFECTS.iter().filter(is_missed).map(|defect| (defect.verb, defect.description)).collect();
     assert_eq!(missed, []);
     let passed = Harness::new(1).test(async |harness| {
-        let backend = Defective::new(harness, Verb::Any, Wrong::First(|_, _| {}));
+        let backend = Defective::new(harness, Verb::Any, Fault::Before(|_, _| {}));
         let second = backend.second();
         Suite::new(&backend, &harness.runtime).node(&backend.node).second(&second).check().await.unwrap()
     });
-    assert_eq!(passed.skipped(), [], "without a defect, the same backend passes");
-    let finds: BTreeSet<_> = DEFECTS.iter().map(|defect| defect.check).collect();
-    assert_eq!(finds, passed.passed().iter().copied().collect());
+    assert_eq!(passed.skipped(), [], "the backend should support every check");
+    let covered_checks: BTreeSet<_> = DEFECTS.iter().map(|defect| defect.check).collect();
+    assert_eq!(covered_checks, passed.passed().iter().copied().collect());
 }
 
 #[test]
-fn checks_that_did_not_run_are_listed_with_the_reason() {
+fn skipped_checks_are_listed_with_a_reason() {
     Harness::new(1).test(async |harness| {
         let (node, runtime) = (&harness.nodes[0], &harness.runtime);
         let passed = conformance::check(node, runtime).await.unwrap();
@@ -58,7 +65,7 @@ fn checks_that_did_not_run_are_listed_with_the_reason() {
             passed.skipped().contains(&("nothing_is_sent_late", "no node that can be shut down was given"))
         );
 
-        let plain = Plain(node.clone());
+        let plain = MinimalBackend(node.clone());
         let passed = Suite::new(&plain, runtime).node(node).second(&plain).check().await.unwrap();
         assert!(!passed.skipped().is_empty());
         for (check, reason) in passed.skipped() {
@@ -71,7 +78,7 @@ fn checks_that_did_not_run_are_listed_with_the_reason() {
 fn report_lists_missing_protections_first_and_groups_skipped_checks() {
     Harness::new(1).test(async |harness| {
         let (node, runtime) = (&harness.nodes[0], &harness.runtime);
-        let report = conformance::check(&Plain(node.clone()), runtime).await.unwrap().to_string();
+        let report = conformance::check(&MinimalBackend(node.clone()), runtime).await.unwrap().to_string();
         let lines: Vec<_> = report.lines().collect();
         assert_eq!(lines[0], "The backend lacks these protections:");
         for (line, protection) in
@@ -85,7 +92,7 @@ fn report_lists_missing_protections_first_and_groups_skipped_checks() {
 }
 
 #[test]
-fn boxed_backend_keeps_every_ability() {
+fn boxed_backend_supports_the_same_features() {
     Harness::new(1).test(async |harness| {
         let (node, runtime) = (&harness.nodes[0], &harness.runtime);
         let boxed: Box<dyn LockBackend> = Box::new(node.clone());
@@ -97,10 +104,10 @@ fn boxed_backend_keeps_every_ability() {
 }
 
 #[test]
-fn a_run_reports_all_violations_unless_not_even_one_key_can_be_held() {
-    let violations = |what| -> Violations {
+fn suite_reports_all_violations_unless_basic_locking_fails() {
+    let violations = |description| -> Violations {
         Harness::new(1).test(async |harness| {
-            let backend = Defective::new(harness, defect(what).verb, defect(what).wrong);
+            let backend = Defective::new(harness, defect(description).verb, defect(description).fault);
             conformance::check(&backend, &harness.runtime).await.unwrap_err()
         })
     };
@@ -114,9 +121,9 @@ fn a_run_reports_all_violations_unless_not_even_one_key_can_be_held() {
 }
 
 #[test]
-fn a_violation_shows_the_steps_the_expected_and_the_actual_result() {
+fn violation_shows_the_steps_and_expected_and_actual_results() {
     assert_eq!(
-        found(defect("refuses its holder")).unwrap().to_string(),
+        run_check_for(defect("refuses its holder")).unwrap().to_string(),
         "\
 violation of clause 3 (idempotent in the token), found by the check \
          a_repeated_acquire_is_granted_and_extends_nothing
@@ -131,29 +138,30 @@ violation of clause 3 (idempotent in the token), found by the check \
 }
 
 #[test]
-fn a_violation_says_what_a_probe_of_the_suite_means() {
-    for (what, expected) in [
+fn violation_explains_why_a_reply_was_expected() {
+    for (description, expected) in [
         ("is sent when the node is up again", "Granted, because \"key 0\" should be free"),
         ("shortens if it is for one", "Granted, because A should hold \"alone\""),
     ] {
-        assert_eq!(found(defect(what)).unwrap().expected(), expected);
+        assert_eq!(run_check_for(defect(description)).unwrap().expected(), expected);
     }
 }
 
-/// Of hundreds of requests that are under way at once, those around the wrong reply are shown.
+/// The check has hundreds of requests in flight at once. The violation must show the request that got the
+/// wrong reply, along with the requests just before it.
 #[test]
-fn a_violation_shows_the_request_that_broke_the_order() {
-    let violation = found(defect("is overtaken behind a hundred others")).unwrap();
+fn ordering_violation_marks_the_request_with_the_wrong_reply() {
+    let violation = run_check_for(defect("is overtaken behind a hundred others")).unwrap();
     let marked = violation.steps().iter().position(|step| step.ends_with("  <- the check failed here"));
     assert!(marked.is_some_and(|position| position > 0), "{violation}");
     assert!(violation.steps()[marked.unwrap()].contains(violation.seen()), "{violation}");
 }
 
 #[test]
-fn a_run_can_be_sent_to_another_thread() {
-    fn sendable<T: Send>(_: T) {}
+fn suite_futures_are_send() {
+    fn assert_send<T: Send>(_: T) {}
     let harness = Harness::new(1);
     let suite = Suite::new(&harness.nodes[0], &harness.runtime);
-    sendable(suite.check());
-    sendable(conformance::an_extension_lengthens_the_ttl(&suite));
+    assert_send(suite.check());
+    assert_send(conformance::an_extension_lengthens_the_ttl(&suite));
 }

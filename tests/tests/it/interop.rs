@@ -1,7 +1,7 @@
-//! One lock, seen through this library and through other clients on the same servers: each respects the
-//! other.
-//!
-//! The scenarios are here; the other clients are in `bare.rs`, `rslock.rs` and `node.rs`.
+//! Tests that this library and other Redlock clients exclude each other when they share the same servers.
+//! This file defines the scenarios, and `interop_tests!` runs them against each client in `bare.rs`,
+//! `rslock.rs` and `node.rs`. Throughout these tests, "ours" means this library and "theirs" means the other
+//! client.
 
 mod bare;
 mod node;
@@ -18,19 +18,20 @@ use std::{
 use redlock_redis_rs::{Error, Lock, Redlock, UnlockOutcome, async_trait};
 use redlock_tests::server::{Server, eventually, manager};
 
-/// A client of another implementation.
+/// A client of another Redlock implementation, wrapped so that the scenarios can drive it.
 #[async_trait]
-pub(crate) trait Other: Send + Sync {
-    /// One attempt to lock all resources. Returns a number that identifies the lock, if it was granted.
+pub(crate) trait OtherClient: Send + Sync {
+    /// Makes one attempt to lock all `resources`. Returns an ID for the lock, or `None` if the attempt
+    /// failed.
     async fn lock(&self, resources: &[&str], ttl: Duration) -> Option<u64>;
 
-    /// Whether a quorum confirmed it.
+    /// Extends the lock with the given ID, and returns `true` if a quorum confirmed the extension.
     async fn extend(&self, lock: u64, ttl: Duration) -> bool;
 
     async fn unlock(&self, lock: u64);
 }
 
-/// Three servers.
+/// The three servers that both clients use, with helpers for inspecting their keys.
 pub(crate) struct Harness {
     pub(crate) servers: Vec<Server>,
 }
@@ -40,7 +41,7 @@ impl Harness {
         Self { servers: Server::start_some(3) }
     }
 
-    /// A lock manager of ours, with a node timeout that tolerates a busy machine.
+    /// Builds a lock manager of this library, with a node timeout that is long enough for a busy machine.
     pub(crate) fn ours(&self) -> Redlock {
         manager(&self.servers)
             .node_timeout(SOON)
@@ -54,35 +55,37 @@ impl Harness {
         self.servers.iter().map(|server| server.command(&["GET", key])).collect()
     }
 
-    /// The value that a quorum of the servers stores at a key.
-    pub(crate) fn holder(&self, key: &str) -> Option<Vec<u8>> {
+    /// Returns the value that a majority of the servers store at `key`, if there is such a value.
+    pub(crate) fn quorum_value(&self, key: &str) -> Option<Vec<u8>> {
         let values = self.values(key);
         let count = |value: &Option<Vec<u8>>| values.iter().filter(|other| *other == value).count();
         values.iter().find(|value| value.is_some() && count(value) >= 2).cloned().flatten()
     }
 
-    /// Whether soon all servers have these keys.
-    pub(crate) async fn is_everywhere(&self, keys: [&str; 2]) -> bool {
+    /// Waits until every server has both `keys`. Returns `false` if that takes longer than `SOON`.
+    pub(crate) async fn wait_for_keys(&self, keys: [&str; 2]) -> bool {
         eventually(SOON, || keys.iter().all(|key| self.values(key).iter().all(Option::is_some))).await
     }
 
-    /// Whether soon no server stores any other value than this at a key.
-    pub(crate) async fn has_only(&self, key: &str, value: Option<&[u8]>) -> bool {
-        let fits = |found: Option<Vec<u8>>| found.is_none() || found.as_deref() == value;
-        eventually(SOON, || self.values(key).into_iter().all(fits)).await
+    /// Waits until `key` is either absent or equal to `value` on every server. With `None`, this waits until
+    /// the key is gone everywhere. Returns `false` if that takes longer than `SOON`.
+    pub(crate) async fn wait_for_no_other_value(&self, key: &str, value: Option<&[u8]>) -> bool {
+        let is_allowed = |found: Option<Vec<u8>>| found.is_none() || found.as_deref() == value;
+        eventually(SOON, || self.values(key).into_iter().all(is_allowed)).await
     }
 }
 
-/// The tests of one implementation, `$connect` to the servers.
-macro_rules! respects_and_is_respected {
+/// Defines one test per scenario for another implementation. `$connect` is an async function that takes the
+/// servers and returns an `OtherClient`.
+macro_rules! interop_tests {
     ($connect:expr) => {
-        $crate::interop::respects_and_is_respected! { $connect =>
-            their_lock_is_contended_at_once_and_we_leave_no_keys
-            they_fail_to_acquire_our_lock
-            several_resources_are_all_or_nothing_both_ways
-            a_lapsed_lock_can_be_acquired_and_a_late_unlock_leaves_the_new_one_alone
-            no_update_is_lost_between_three_of_ours_and_three_of_theirs
-            their_locks_and_our_readers_never_meet
+        $crate::interop::interop_tests! { $connect =>
+            foreign_lock_fails_our_attempts_immediately_without_leftover_keys
+            other_client_cannot_acquire_a_lock_we_hold
+            multi_resource_locks_are_all_or_nothing_for_both_clients
+            unlocking_an_expired_lock_does_not_affect_the_new_holder
+            mixed_clients_lose_no_updates_under_contention
+            foreign_locks_and_our_shared_locks_exclude_each_other
         }
     };
     ($connect:expr => $($scenario:ident)*) => { $(
@@ -94,38 +97,44 @@ macro_rules! respects_and_is_respected {
         }
     )* };
 }
-pub(crate) use respects_and_is_respected;
+pub(crate) use interop_tests;
 
-pub(crate) async fn their_lock_is_contended_at_once_and_we_leave_no_keys(
+pub(crate) async fn foreign_lock_fails_our_attempts_immediately_without_leftover_keys(
     harness: &Harness,
-    theirs: Arc<dyn Other>,
+    theirs: Arc<dyn OtherClient>,
 ) {
     let ours = harness.ours();
-    let held = theirs.lock(&["a"], TTL).await.expect("nobody holds it");
-    assert!(eventually(SOON, || harness.holder("a").is_some()).await);
-    let value = harness.holder("a");
+    let held = theirs.lock(&["a"], TTL).await.expect("the resource is free");
+    assert!(eventually(SOON, || harness.quorum_value("a").is_some()).await);
+    let value = harness.quorum_value("a");
 
     for attempt in 0..10 {
         let start = Instant::now();
         let refused = ours.try_lock("a", TTL).await.unwrap_err();
         assert!(matches!(&refused, Error::Contended(report) if report.attempts == 1), "{refused}");
-        assert!(start.elapsed() < SOON / 2, "it waited: {:?}", start.elapsed());
+        assert!(start.elapsed() < SOON / 2, "`try_lock` waited: {:?}", start.elapsed());
         assert!(theirs.extend(held, TTL).await, "after attempt {attempt}");
     }
-    assert!(harness.has_only("a", value.as_deref()).await, "we left something");
-    assert_eq!(harness.holder("a"), value, "their key was touched");
+    assert!(
+        harness.wait_for_no_other_value("a", value.as_deref()).await,
+        "our failed attempts left a key behind"
+    );
+    assert_eq!(harness.quorum_value("a"), value, "the other client's key was changed");
 
     theirs.unlock(held).await;
-    let lock = soon(&ours, "a").await;
+    let lock = acquire_ours(&ours, "a").await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
-pub(crate) async fn they_fail_to_acquire_our_lock(harness: &Harness, theirs: Arc<dyn Other>) {
+pub(crate) async fn other_client_cannot_acquire_a_lock_we_hold(
+    harness: &Harness,
+    theirs: Arc<dyn OtherClient>,
+) {
     let mut lock = harness.ours().lock("a", TTL).await.unwrap();
     let token = lock.token().as_str().as_bytes().to_vec();
 
     let stop = Arc::new(AtomicBool::new(false));
-    let pressing = tokio::spawn({
+    let contender = tokio::spawn({
         let (theirs, stop) = (theirs.clone(), stop.clone());
         async move {
             let mut attempts = 0;
@@ -135,110 +144,127 @@ pub(crate) async fn they_fail_to_acquire_our_lock(harness: &Harness, theirs: Arc
             }
         }
     });
-    for round in 2..=10 {
-        lock.extend(TTL * round).await.unwrap();
-        assert!(lock.remaining() > TTL * (round - 1), "{:?}", lock.remaining());
+    for iteration in 2..=10 {
+        lock.extend(TTL * iteration).await.unwrap();
+        assert!(lock.remaining() > TTL * (iteration - 1), "{:?}", lock.remaining());
     }
     stop.store(true, Ordering::SeqCst);
-    pressing.await.unwrap();
-    assert!(harness.has_only("a", Some(&token)).await, "they left something");
-    assert_eq!(harness.holder("a"), Some(token), "our key was touched");
+    contender.await.unwrap();
+    assert!(
+        harness.wait_for_no_other_value("a", Some(&token)).await,
+        "the other client's failed attempts left a key behind"
+    );
+    assert_eq!(harness.quorum_value("a"), Some(token), "our key was changed");
 
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
-    let held = they_soon(&*theirs, "a").await;
+    let held = acquire_theirs(&*theirs, "a").await;
     assert!(harness.ours().try_lock("a", TTL).await.is_err());
     theirs.unlock(held).await;
-    assert!(harness.has_only("a", None).await);
+    assert!(harness.wait_for_no_other_value("a", None).await);
 }
 
-pub(crate) async fn several_resources_are_all_or_nothing_both_ways(
+pub(crate) async fn multi_resource_locks_are_all_or_nothing_for_both_clients(
     harness: &Harness,
-    theirs: Arc<dyn Other>,
+    theirs: Arc<dyn OtherClient>,
 ) {
     let ours = harness.ours();
     for names in [["a", "b"], ["b", "a"]] {
-        let held = theirs.lock(&names, TTL).await.expect("nobody holds them");
+        let held = theirs.lock(&names, TTL).await.expect("the resources are free");
         for overlapping in [["b", "c"], ["c", "a"], ["a", "b"], ["b", "a"]] {
             let refused = ours.try_lock(overlapping, TTL).await.unwrap_err();
             assert!(matches!(refused, Error::Contended(_)), "{names:?}, {overlapping:?}: {refused}");
         }
-        assert!(harness.has_only("c", None).await, "{names:?}: we left something");
-        let beside = ours.try_lock(["d", "c"], TTL).await.unwrap();
+        assert!(
+            harness.wait_for_no_other_value("c", None).await,
+            "{names:?}: our failed attempts left a key behind"
+        );
+        let disjoint_lock = ours.try_lock(["d", "c"], TTL).await.unwrap();
         assert!(theirs.extend(held, TTL).await, "{names:?}");
         theirs.unlock(held).await;
-        assert_eq!(beside.unlock().await.unwrap(), UnlockOutcome::Released);
+        assert_eq!(disjoint_lock.unlock().await.unwrap(), UnlockOutcome::Released);
 
-        let lock = soon(&ours, names).await;
+        let lock = acquire_ours(&ours, names).await;
         let token = lock.token().as_str().as_bytes();
         for overlapping in [&["b", "c"][..], &["c", "a"], &["a", "b"], &["b", "a"], &["b"]] {
             assert_eq!(theirs.lock(overlapping, TTL).await, None, "{names:?}, {overlapping:?}");
         }
-        assert!(harness.has_only("c", None).await, "{names:?}: they left something");
+        assert!(
+            harness.wait_for_no_other_value("c", None).await,
+            "{names:?}: the other client's failed attempts left a key behind"
+        );
         for name in names {
-            assert_eq!(harness.holder(name).as_deref(), Some(token), "{names:?}");
+            assert_eq!(harness.quorum_value(name).as_deref(), Some(token), "{names:?}");
         }
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         for name in ["a", "b", "c", "d"] {
-            assert!(harness.has_only(name, None).await, "{name} is left");
+            assert!(harness.wait_for_no_other_value(name, None).await, "key {name} was not deleted");
         }
     }
 }
 
-pub(crate) async fn a_lapsed_lock_can_be_acquired_and_a_late_unlock_leaves_the_new_one_alone(
+pub(crate) async fn unlocking_an_expired_lock_does_not_affect_the_new_holder(
     harness: &Harness,
-    theirs: Arc<dyn Other>,
+    theirs: Arc<dyn OtherClient>,
 ) {
     let ours = harness.ours();
     let start = Instant::now();
-    let late = theirs.lock(&["a"], SHORT).await.expect("nobody holds it");
-    let lock = soon(&ours, "a").await;
-    assert!(start.elapsed() > SHORT - CLOCK, "their TTL was cut to {:?}", start.elapsed());
+    let late = theirs.lock(&["a"], SHORT_TTL).await.expect("the resource is free");
+    let lock = acquire_ours(&ours, "a").await;
+    assert!(
+        start.elapsed() > SHORT_TTL - CLOCK_TOLERANCE,
+        "the other client's lock expired after only {:?}",
+        start.elapsed()
+    );
     let token = lock.token().as_str().as_bytes().to_vec();
     theirs.unlock(late).await;
-    assert_eq!(harness.holder("a"), Some(token), "their late unlock removed our key");
+    assert_eq!(harness.quorum_value("a"), Some(token), "their late unlock removed our key");
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 
     let start = Instant::now();
-    let late = soon_for(&ours, "a", SHORT).await;
-    let held = they_soon(&*theirs, "a").await;
-    assert!(start.elapsed() > SHORT - CLOCK, "our TTL was cut to {:?}", start.elapsed());
+    let late = acquire_ours_with_ttl(&ours, "a", SHORT_TTL).await;
+    let held = acquire_theirs(&*theirs, "a").await;
+    assert!(
+        start.elapsed() > SHORT_TTL - CLOCK_TOLERANCE,
+        "our lock expired after only {:?}",
+        start.elapsed()
+    );
     assert!(!late.is_valid());
-    let value = harness.holder("a");
+    let value = harness.quorum_value("a");
     assert!(value.is_some());
     assert_eq!(late.unlock().await.unwrap(), UnlockOutcome::NotHeld);
-    assert_eq!(harness.holder("a"), value, "our late unlock removed their key");
+    assert_eq!(harness.quorum_value("a"), value, "our late unlock removed their key");
     assert!(theirs.extend(held, TTL).await);
     theirs.unlock(held).await;
 }
 
-pub(crate) async fn no_update_is_lost_between_three_of_ours_and_three_of_theirs(
+pub(crate) async fn mixed_clients_lose_no_updates_under_contention(
     harness: &Harness,
-    theirs: Arc<dyn Other>,
+    theirs: Arc<dyn OtherClient>,
 ) {
     let counter = Arc::new(Counter::default());
     let mut tasks = Vec::new();
     for _ in 0..CONTENDERS {
-        let (ours, account) = (harness.ours(), counter.clone());
+        let (ours, shared_counter) = (harness.ours(), counter.clone());
         tasks.push(tokio::spawn(async move {
-            for round in 0..ROUNDS {
-                let mut lock = soon(&ours, "counter").await;
-                account.update().await;
-                if round % 2 == 0 {
+            for iteration in 0..ITERATIONS {
+                let mut lock = acquire_ours(&ours, "counter").await;
+                shared_counter.update().await;
+                if iteration % 2 == 0 {
                     lock.extend(TTL).await.unwrap();
-                    account.update().await;
+                    shared_counter.update().await;
                 }
                 assert!(lock.is_valid());
                 assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
             }
         }));
-        let (theirs, account) = (theirs.clone(), counter.clone());
+        let (theirs, shared_counter) = (theirs.clone(), counter.clone());
         tasks.push(tokio::spawn(async move {
-            for round in 0..ROUNDS {
-                let held = they_soon(&*theirs, "counter").await;
-                account.update().await;
-                if round % 2 == 0 {
+            for iteration in 0..ITERATIONS {
+                let held = acquire_theirs(&*theirs, "counter").await;
+                shared_counter.update().await;
+                if iteration % 2 == 0 {
                     assert!(theirs.extend(held, TTL).await);
-                    account.update().await;
+                    shared_counter.update().await;
                 }
                 theirs.unlock(held).await;
             }
@@ -247,40 +273,54 @@ pub(crate) async fn no_update_is_lost_between_three_of_ours_and_three_of_theirs(
     for task in tasks {
         task.await.unwrap();
     }
-    let updates = 2 * CONTENDERS * (ROUNDS + ROUNDS / 2);
+    let updates = 2 * CONTENDERS * (ITERATIONS + ITERATIONS / 2);
     assert_eq!(counter.value.load(Ordering::SeqCst), updates, "an update was lost");
 }
 
-pub(crate) async fn their_locks_and_our_readers_never_meet(harness: &Harness, theirs: Arc<dyn Other>) {
-    let [reading, together] = [(); 2].map(|()| Arc::new(AtomicU32::new(0)));
+pub(crate) async fn foreign_locks_and_our_shared_locks_exclude_each_other(
+    harness: &Harness,
+    theirs: Arc<dyn OtherClient>,
+) {
+    let [reading, max_other_readers] = [(); 2].map(|()| Arc::new(AtomicU32::new(0)));
     let [writing, done] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
     let mut readers = Vec::new();
     for number in 0..CONTENDERS {
-        let (ours, reading, together) = (harness.ours(), reading.clone(), together.clone());
+        let (ours, reading, max_other_readers) = (harness.ours(), reading.clone(), max_other_readers.clone());
         let (writing, done) = (writing.clone(), done.clone());
         readers.push(tokio::spawn(async move {
             while !done.load(Ordering::SeqCst) {
-                let request = ours.lock("index", TTL).shared().retry_forever().acquire_timeout(LONG);
+                let request =
+                    ours.lock("index", TTL).shared().retry_forever().acquire_timeout(ACQUIRE_TIMEOUT);
                 let lock = request.await.unwrap();
-                together.fetch_max(reading.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
+                max_other_readers.fetch_max(reading.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
                 for _ in 0..3 {
-                    assert!(!writing.load(Ordering::SeqCst), "they write what we read");
+                    assert!(
+                        !writing.load(Ordering::SeqCst),
+                        "the other client holds the lock during our read"
+                    );
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
                 reading.fetch_sub(1, Ordering::SeqCst);
                 assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
-                // They never hold readers back, so their chance is when nobody reads.
+                // The other client cannot block new readers while it waits, so it can only acquire the lock
+                // when no reader holds it. Pause to create such gaps.
                 tokio::time::sleep(Duration::from_millis(u64::from(20 + 7 * number))).await;
             }
         }));
     }
     let start = Instant::now();
     let mut writes = 0;
-    while (writes < ROUNDS || together.load(Ordering::SeqCst) == 0) && start.elapsed() < LONG {
-        let held = they_soon(&*theirs, "index").await;
+    while (writes < ITERATIONS || max_other_readers.load(Ordering::SeqCst) == 0)
+        && start.elapsed() < ACQUIRE_TIMEOUT
+    {
+        let held = acquire_theirs(&*theirs, "index").await;
         writing.store(true, Ordering::SeqCst);
         for _ in 0..3 {
-            assert_eq!(reading.load(Ordering::SeqCst), 0, "we read what they write");
+            assert_eq!(
+                reading.load(Ordering::SeqCst),
+                0,
+                "a reader holds the lock during the other client's write"
+            );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         writing.store(false, Ordering::SeqCst);
@@ -291,11 +331,12 @@ pub(crate) async fn their_locks_and_our_readers_never_meet(harness: &Harness, th
     for reader in readers {
         reader.await.unwrap();
     }
-    assert!(writes >= ROUNDS, "{writes} writes");
-    assert!(together.load(Ordering::SeqCst) > 0, "no two have read at the same time");
+    assert!(writes >= ITERATIONS, "{writes} writes");
+    assert!(max_other_readers.load(Ordering::SeqCst) > 0, "the readers never held the lock concurrently");
 }
 
-/// What the lock guards: a counter that loses overlapping updates, and detects them.
+/// The shared state that the lock protects. `update` is a deliberately non-atomic increment that panics if
+/// two updates overlap.
 #[derive(Default)]
 struct Counter {
     value: AtomicU32,
@@ -304,7 +345,7 @@ struct Counter {
 
 impl Counter {
     async fn update(&self) {
-        assert!(!self.busy.swap(true, Ordering::SeqCst), "two hold the lock");
+        assert!(!self.busy.swap(true, Ordering::SeqCst), "two clients hold the lock at once");
         let seen = self.value.load(Ordering::SeqCst);
         tokio::time::sleep(Duration::from_millis(1)).await;
         self.value.store(seen + 1, Ordering::SeqCst);
@@ -312,39 +353,45 @@ impl Counter {
     }
 }
 
-/// Our lock, once it is free.
-pub(crate) async fn soon(ours: &Redlock, resources: impl Into<redlock_redis_rs::Resources>) -> Lock {
-    soon_for(ours, resources, TTL).await
+/// Waits until `resources` are free and acquires them with this library.
+pub(crate) async fn acquire_ours(ours: &Redlock, resources: impl Into<redlock_redis_rs::Resources>) -> Lock {
+    acquire_ours_with_ttl(ours, resources, TTL).await
 }
 
-async fn soon_for(ours: &Redlock, resources: impl Into<redlock_redis_rs::Resources>, ttl: Duration) -> Lock {
-    ours.lock(resources, ttl).retry_forever().acquire_timeout(LONG).await.unwrap()
+async fn acquire_ours_with_ttl(
+    ours: &Redlock,
+    resources: impl Into<redlock_redis_rs::Resources>,
+    ttl: Duration,
+) -> Lock {
+    ours.lock(resources, ttl).retry_forever().acquire_timeout(ACQUIRE_TIMEOUT).await.unwrap()
 }
 
-/// Their lock, once it is free.
-async fn they_soon(theirs: &dyn Other, resource: &str) -> u64 {
+/// Retries until the other client acquires `resource`, and returns the lock's ID.
+async fn acquire_theirs(theirs: &dyn OtherClient, resource: &str) -> u64 {
     let start = Instant::now();
     let mut delay = Duration::from_millis(5);
     loop {
         if let Some(lock) = theirs.lock(&[resource], TTL).await {
             return lock;
         }
-        assert!(start.elapsed() < LONG, "they never got it");
-        // Unequal delays, so that clients that collided do not collide again.
+        assert!(start.elapsed() < ACQUIRE_TIMEOUT, "the other client never acquired the lock");
+        // Vary the delay, so that clients that split the vote do not keep retrying at the same moment.
         delay = Duration::from_millis(5 + (delay.as_millis() as u64 * 7 + 3) % 31);
         tokio::time::sleep(delay).await;
     }
 }
 
-/// So long that no key expires during a test.
+/// A TTL that is long enough that no key expires during a test.
 pub(crate) const TTL: Duration = Duration::from_secs(60);
-/// So short that a test can wait for it.
-const SHORT: Duration = Duration::from_secs(1);
-/// By how much the servers' clocks may differ from ours.
-const CLOCK: Duration = Duration::from_millis(50);
-/// For work in the background.
+/// A TTL that is short enough for a test to wait until the lock expires.
+const SHORT_TTL: Duration = Duration::from_secs(1);
+/// The allowed difference between a TTL as the servers measure it and as the test measures it.
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
+/// The time limit for requests and background work that are expected to finish promptly.
 pub(crate) const SOON: Duration = Duration::from_secs(10);
-/// For a lock with many contenders.
-const LONG: Duration = Duration::from_secs(120);
+/// The time limit for acquiring a lock for which many clients compete.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The number of competing tasks per implementation.
 const CONTENDERS: u32 = 3;
-const ROUNDS: u32 = 10;
+/// The number of times that each competing writer acquires the lock.
+const ITERATIONS: u32 = 10;

@@ -1,4 +1,6 @@
-//! The links of the docs lead to files and headings that are there.
+//! Checks that the Markdown pages of the repository work when they are read in a browser. Every relative link
+//! must point to an existing file and heading, and no page may use syntax that only rustdoc understands. The
+//! file contains a minimal Markdown parser for this purpose.
 
 use std::{
     fs,
@@ -6,7 +8,7 @@ use std::{
 };
 
 #[test]
-fn every_link_of_the_docs_leads_somewhere() {
+fn documentation_has_no_broken_links() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let pages = pages(root);
     let found: usize = pages.iter().map(|page| links(&text(page)).len()).sum();
@@ -16,7 +18,7 @@ fn every_link_of_the_docs_leads_somewhere() {
 }
 
 #[test]
-fn links_and_headings_are_read_as_a_browser_shows_them() {
+fn markdown_parser_ignores_links_and_headings_inside_code() {
     let page =
         "# `redlock status`, and: why\n[a](b.md#c) and [`d`\n](e)\n```sh\n# none\n[f](g)\n```\n`[h](i)`";
     assert_eq!(links(page), ["b.md#c", "e"]);
@@ -24,7 +26,8 @@ fn links_and_headings_are_read_as_a_browser_shows_them() {
     assert!(!has_heading(page, "none"));
 }
 
-/// Only rustdoc hides lines of an example, and knows where an item's name leads.
+/// Only rustdoc hides example lines that start with `#`, and resolves links that consist of an item's name.
+/// Other Markdown viewers would show both as literal text.
 #[test]
 fn pages_have_no_hidden_doctest_lines_or_rustdoc_links() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
@@ -36,18 +39,21 @@ fn pages_have_no_hidden_doctest_lines_or_rustdoc_links() {
     }
 }
 
-/// Those that a package has are read without the rest of the repository, so they link to their own files.
+/// Returns the broken links in `page`, ignoring web links.
+///
+/// A page in a crate's directory is published without the rest of the repository, so a link from such a page
+/// to a parent directory also counts as broken.
 fn dead_links(root: &Path, page: &Path) -> Vec<String> {
     let folder = page.parent().unwrap();
-    let package = folder.file_name().unwrap().to_str().unwrap().starts_with("redlock-");
-    let leads = |link: &str| {
+    let is_in_crate = folder.file_name().unwrap().to_str().unwrap().starts_with("redlock-");
+    let resolves = |link: &str| {
         let (file, heading) = link.split_once('#').unwrap_or((link, ""));
         let target = if file.is_empty() { page.to_owned() } else { folder.join(file) };
-        let inside = !package || !file.starts_with("..");
-        inside && target.exists() && (heading.is_empty() || has_heading(&text(&target), heading))
+        let is_allowed = !is_in_crate || !file.starts_with("..");
+        is_allowed && target.exists() && (heading.is_empty() || has_heading(&text(&target), heading))
     };
     let mut dead = links(&text(page));
-    dead.retain(|link| !link.starts_with("http") && !leads(link));
+    dead.retain(|link| !link.starts_with("http") && !resolves(link));
     dead.iter().map(|link| format!("{}: {link}", page.strip_prefix(root).unwrap().display())).collect()
 }
 
@@ -64,19 +70,21 @@ fn text(page: &Path) -> String {
     fs::read_to_string(page).unwrap_or_default()
 }
 
-/// The page without its blocks of code.
+/// Returns the text of `page` without its fenced code blocks.
 fn prose(page: &str) -> String {
     page.split("\n```").step_by(2).collect::<Vec<_>>().join("\n")
 }
 
 fn links(page: &str) -> Vec<String> {
     let prose = prose(page);
-    // What is between two backticks is no link, but a link's text may have some.
+    // Skip matches inside inline code, which follow an odd number of backticks. A link's text may itself
+    // contain inline code, but those backticks come in pairs.
     let starts =
         prose.match_indices("](").filter(|(at, _)| prose[..*at].matches('`').count().is_multiple_of(2));
     starts.filter_map(|(at, _)| Some(prose[at + 2..].split_once(')')?.0.to_owned())).collect()
 }
 
+/// Returns whether `page` has a heading that the URL fragment `anchor` refers to.
 fn has_heading(page: &str, anchor: &str) -> bool {
     let headings = prose(page);
     let mut headings = headings.lines().filter(|line| line.starts_with('#'));

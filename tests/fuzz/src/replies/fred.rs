@@ -1,5 +1,5 @@
-//! How a node reads fred's values and errors. A client of fred needs a server, so there is a connection
-//! without one.
+//! Checks how the fred adapter interprets fred's values and errors. A real fred client needs a server, so
+//! this module uses a mock connection that calls the adapter's conversion functions directly.
 
 use std::{
     collections::HashMap,
@@ -18,9 +18,10 @@ use redlock_core::{
 };
 use redlock_fred::fuzzing;
 
-use super::{Answer, Exchange, Key, Outcome, RUNTIME, Shape, Verb};
+use super::{Answer, Exchange, Key, Outcome, RUNTIME, ReplyShape, Verb};
 
-/// A value of fred.
+/// A description of a fred `Value` that the fuzzer can generate. `Bit` and `Pairs` produce well-formed script
+/// replies.
 #[derive(Arbitrary, Debug)]
 pub(super) enum Tree {
     Null,
@@ -64,7 +65,7 @@ impl Tree {
     }
 }
 
-/// An error of fred: its own, or a server's.
+/// A description of a fred error, which may come from fred itself or from a server.
 #[derive(Arbitrary, Debug)]
 pub(super) struct Failure {
     kind: u8,
@@ -76,10 +77,12 @@ impl Failure {
         Error::new(KINDS[usize::from(self.kind) % KINDS.len()].clone(), self.text.clone())
     }
 
-    fn judge(&self, outcome: &Outcome) {
+    /// Checks that the request failed, and that it is classified as transient only if it was not executed.
+    fn assert_outcome(&self, outcome: &Outcome) {
         let Outcome::Failed(kind) = outcome else { panic!("{self:?} is read as {outcome:?}") };
         if *kind == BackendErrorKind::Transient {
-            // Only a server, or fred on its behalf, can report that nothing was executed.
+            // `Transient` promises that the request was not executed. Only a server's error code, or fred
+            // giving up after too many redirections, can prove that.
             let code = self.text.split_whitespace().next().unwrap_or_default();
             let transient = self.text == "Too many redirections."
                 || !code.is_empty() && code.bytes().all(|letter| letter.is_ascii_uppercase());
@@ -88,14 +91,14 @@ impl Failure {
     }
 }
 
-/// A connection with one reply to everything.
+/// A connection that records each command and always returns the same reply.
 #[derive(Clone)]
-struct Answering {
+struct MockConnection {
     reply: Result<Value, Error>,
     sent: Arc<Mutex<Vec<Vec<Value>>>>,
 }
 
-impl ClientConnection for Answering {
+impl ClientConnection for MockConnection {
     type Packed = Vec<Value>;
 
     fn pack(command: &Command<'_>) -> Vec<Value> {
@@ -103,7 +106,7 @@ impl ClientConnection for Answering {
     }
 
     async fn send(&mut self, packed: Vec<Value>, timeout: Duration) -> Result<Received, BackendError> {
-        self.sent.lock().expect("nobody panicked").push(packed);
+        self.sent.lock().expect("the mutex is not poisoned").push(packed);
         fuzzing::receive(self.reply.clone(), timeout)
     }
 
@@ -118,29 +121,29 @@ pub(super) fn check(exchange: &Exchange) {
         Answer::FredError(failure) => Err(failure.error()),
         Answer::Wire(_) | Answer::Tree(_) | Answer::Error(_) => return,
     };
-    let connection = Answering { reply: reply.clone(), sent: Arc::default() };
+    let connection = MockConnection { reply: reply.clone(), sent: Arc::default() };
     let node = Node::over(connection.clone(), LeadsTo::Unknown);
-    let outcome = RUNTIME.with(|runtime| runtime.block_on(exchange.ask(&node)));
+    let outcome = RUNTIME.with(|runtime| runtime.block_on(exchange.send_to(&node)));
 
-    let sent = connection.sent.lock().expect("nobody panicked");
+    let sent = connection.sent.lock().expect("the mutex is not poisoned");
     let Some(arguments) = sent.first() else { panic!("nothing was sent") };
     let arguments =
         arguments[1..].iter().map(|value| value.as_bytes_str().expect("text").as_bytes().to_vec());
     assert_eq!(arguments.collect::<Vec<_>>(), exchange.arguments());
     match (&exchange.answer, &reply) {
-        (Answer::FredError(failure), _) => failure.judge(&outcome),
-        (_, Ok(value)) => exchange.judge(&outcome, &shape(exchange.verb, value)),
-        (_, Err(_)) => unreachable!("only a failure is an error"),
+        (Answer::FredError(failure), _) => failure.assert_outcome(&outcome),
+        (_, Ok(value)) => exchange.assert_outcome(&outcome, &shape(exchange.verb, value)),
+        (_, Err(_)) => unreachable!("only `Answer::FredError` produces an error"),
     }
 }
 
-fn shape(verb: Verb, value: &Value) -> Shape {
+fn shape(verb: Verb, value: &Value) -> ReplyShape {
     match value {
-        Value::Integer(number) => Shape::Number(*number),
+        Value::Integer(number) => ReplyShape::Number(*number),
         Value::Array(keys) if verb == Verb::Inspect => {
-            keys.iter().map(key).collect::<Option<_>>().map_or(Shape::Other, Shape::Keys)
+            keys.iter().map(key).collect::<Option<_>>().map_or(ReplyShape::Other, ReplyShape::Keys)
         }
-        _ => Shape::Other,
+        _ => ReplyShape::Other,
     }
 }
 

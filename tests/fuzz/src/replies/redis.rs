@@ -1,4 +1,5 @@
-//! How the adapter for redis-rs reads the values and errors of a connection.
+//! Checks how the redis-rs adapter interprets values and errors. The adapter runs over a mock connection,
+//! which records the command and returns the reply that the fuzzer generated.
 
 use std::{
     io,
@@ -15,9 +16,10 @@ use redlock_redis_rs::{
     },
 };
 
-use super::{Answer, Exchange, Key, Outcome, RUNTIME, Shape, Verb};
+use super::{Answer, Exchange, Key, Outcome, RUNTIME, ReplyShape, Verb};
 
-/// A value of redis-rs. Deep ones come from the wire.
+/// A description of a redis-rs `Value` that the fuzzer can generate. `Bit` and `Pairs` produce well-formed
+/// script replies. Deeply nested values are covered by `Answer::Wire`.
 #[derive(Arbitrary, Debug)]
 pub(super) enum Tree {
     Nil,
@@ -36,7 +38,7 @@ pub(super) enum Tree {
     Verbatim(String),
     Big(Vec<u8>),
     Push(Vec<Tree>),
-    /// An error line of the server, which begins with its code.
+    /// An error reply from the server. Its first word is the error code.
     Error(String),
 }
 
@@ -77,25 +79,28 @@ fn pair(value: Option<&Vec<u8>>, ttl: i64) -> Value {
     Value::Array(vec![value.map_or(Value::Nil, |value| Value::BulkString(value.clone())), Value::Int(ttl)])
 }
 
-/// Parsed by redis-rs.
+/// Returns the value that redis-rs produces when a server replies with the error `line`.
 fn server_error(line: &str) -> Value {
     let line = line.replace(['\r', '\n'], " ");
     parse_redis_value(format!("-{line}\r\n").as_bytes()).unwrap_or(Value::Nil)
 }
 
-/// An error of redis-rs itself.
+/// A description of an error that redis-rs returns instead of a value.
 #[derive(Arbitrary, Debug)]
 pub(super) enum Failure {
     Io(u8, String),
     Kind(u8, String),
-    /// A SELECT that was refused, or a Cluster that redis-rs cannot connect to.
+    /// A failure while connecting: the server refused `SELECT` (`true`), or redis-rs could not connect to a
+    /// Cluster (`false`).
     Connecting(bool, String),
 }
 
 impl Failure {
     fn error(&self) -> RedisError {
         match self {
-            Self::Io(kind, text) => io::Error::new(IO[usize::from(*kind) % IO.len()], text.clone()).into(),
+            Self::Io(kind, text) => {
+                io::Error::new(IO_KINDS[usize::from(*kind) % IO_KINDS.len()], text.clone()).into()
+            }
             Self::Kind(kind, text) => {
                 (KINDS[usize::from(*kind) % KINDS.len()], "detail", text.clone()).into()
             }
@@ -109,8 +114,9 @@ impl Failure {
         }
     }
 
-    /// Checks the kind of the error. An interrupted request may have been executed, so it is not transient.
-    fn judge(&self, outcome: &Outcome) {
+    /// Checks that the request failed with the right error kind. An I/O error must not be classified as
+    /// transient, because the server may have executed the interrupted request.
+    fn assert_outcome(&self, outcome: &Outcome) {
         let Outcome::Failed(kind) = outcome else { panic!("{self:?} is read as {outcome:?}") };
         match self {
             Self::Io(..) | Self::Connecting(false, _) => {
@@ -122,7 +128,7 @@ impl Failure {
                     assert_eq!(*kind, classify(&format!("{code} {text}")).kind, "{self:?}");
                 }
             }
-            // The text decides. Any kind is possible.
+            // The error kind depends on the arbitrary message text, so every kind is acceptable.
             Self::Connecting(true, _) => {}
         }
     }
@@ -138,17 +144,17 @@ pub(super) fn check(exchange: &Exchange) {
         Answer::Error(failure) => Err(failure.error()),
         Answer::Fred(_) | Answer::FredError(_) => return,
     };
-    let connection = Answering { answer: answer.clone(), received: Arc::default() };
+    let connection = MockConnection { answer: answer.clone(), received: Arc::default() };
     let node = RedisBackend::new(connection.clone());
-    let outcome = RUNTIME.with(|runtime| runtime.block_on(exchange.ask(&node)));
+    let outcome = RUNTIME.with(|runtime| runtime.block_on(exchange.send_to(&node)));
 
-    let received = connection.received.lock().expect("nobody panicked");
-    // A command that is denied may be followed by others.
+    let received = connection.received.lock().expect("the mutex is not poisoned");
+    // Check only the first command. If the server denies it, the adapter may send fallback commands.
     let Some(arguments) = received.first() else { panic!("nothing was sent") };
     assert_eq!(arguments[0], b"EVAL");
     assert_eq!(arguments[2..], exchange.arguments());
     match (&exchange.answer, &answer) {
-        (Answer::Error(failure), _) => failure.judge(&outcome),
+        (Answer::Error(failure), _) => failure.assert_outcome(&outcome),
         (_, Ok(value)) if has_error(value) => {
             let Outcome::Failed(kind) = outcome else { panic!("{value:?} is read as {outcome:?}") };
             if let Value::ServerError(error) = value {
@@ -157,12 +163,12 @@ pub(super) fn check(exchange: &Exchange) {
                 assert_eq!(kind, classify(&line).kind, "{value:?}");
             }
         }
-        (_, Ok(value)) => exchange.judge(&outcome, &shape(exchange.verb, value)),
-        (_, Err(_)) => unreachable!("only a failure is an error"),
+        (_, Ok(value)) => exchange.assert_outcome(&outcome, &shape(exchange.verb, value)),
+        (_, Err(_)) => unreachable!("only `Answer::Error` produces an error"),
     }
 }
 
-/// redis-rs turns a value with an error inside into an error.
+/// Returns whether `value` contains a server error at any depth. redis-rs treats such a value as an error.
 fn has_error(value: &Value) -> bool {
     match value {
         Value::ServerError(_) => true,
@@ -177,14 +183,14 @@ fn has_error(value: &Value) -> bool {
     }
 }
 
-fn shape(verb: Verb, value: &Value) -> Shape {
+fn shape(verb: Verb, value: &Value) -> ReplyShape {
     match value {
         Value::Attribute { data, .. } => shape(verb, data),
-        Value::Int(number) => Shape::Number(*number),
+        Value::Int(number) => ReplyShape::Number(*number),
         Value::Array(keys) if verb == Verb::Inspect => {
-            keys.iter().map(key).collect::<Option<_>>().map_or(Shape::Other, Shape::Keys)
+            keys.iter().map(key).collect::<Option<_>>().map_or(ReplyShape::Other, ReplyShape::Keys)
         }
-        _ => Shape::Other,
+        _ => ReplyShape::Other,
     }
 }
 
@@ -197,20 +203,23 @@ fn key(value: &Value) -> Option<Key> {
     }
 }
 
-/// A connection with one reply to everything.
+/// A connection that records each command and always returns the same reply.
 #[derive(Clone)]
-struct Answering {
+struct MockConnection {
     answer: RedisResult<Value>,
     received: Arc<Mutex<Vec<Vec<Vec<u8>>>>>,
 }
 
-impl ConnectionLike for Answering {
+impl ConnectionLike for MockConnection {
     fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
         let bytes = |argument: Arg<&[u8]>| match argument {
             Arg::Simple(bytes) => bytes.to_vec(),
-            _ => panic!("a cursor"),
+            _ => panic!("the adapter sent a cursor argument"),
         };
-        self.received.lock().expect("nobody panicked").push(command.args_iter().map(bytes).collect());
+        self.received
+            .lock()
+            .expect("the mutex is not poisoned")
+            .push(command.args_iter().map(bytes).collect());
         Box::pin(async { self.answer.clone() })
     }
 
@@ -220,7 +229,7 @@ impl ConnectionLike for Answering {
         _: usize,
         _: usize,
     ) -> RedisFuture<'a, Vec<Value>> {
-        panic!("a request is one command")
+        panic!("the adapter sent a pipeline instead of a single command")
     }
 
     fn get_db(&self) -> i64 {
@@ -228,7 +237,7 @@ impl ConnectionLike for Answering {
     }
 }
 
-const IO: [io::ErrorKind; 6] = [
+const IO_KINDS: [io::ErrorKind; 6] = [
     io::ErrorKind::ConnectionRefused,
     io::ErrorKind::ConnectionReset,
     io::ErrorKind::BrokenPipe,

@@ -1,4 +1,6 @@
-//! The end of a connection at a client, as a backend.
+//! Implements `LockBackend` on top of the simulated network, so that the unmodified library can use that
+//! network. Most methods send a request and wait for the reply or a timeout. The methods that cannot affect
+//! mutual exclusion call the node directly instead, and only simulate the latency or a few faults.
 
 use std::{fmt, future::pending, sync::Arc, time::Duration};
 
@@ -11,7 +13,7 @@ use redlock_core::{
 use super::{Network, Reply, Request, Verb};
 use crate::{sim_runtime::SimRuntime, simulation::faults::Fault};
 
-/// A client's connection to a node.
+/// The backend through which one client talks to one node.
 pub(in crate::simulation) struct Wire {
     pub(super) network: Network,
     pub(super) process: SimRuntime,
@@ -21,7 +23,8 @@ pub(in crate::simulation) struct Wire {
 }
 
 impl Wire {
-    async fn ask(
+    /// Sends a request through the network, and waits up to `timeout` for the reply.
+    async fn call(
         &self,
         verb: Verb,
         resources: &Resources,
@@ -56,12 +59,12 @@ impl Wire {
 impl LockBackend for Wire {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Acquire(request.ttl);
-        self.ask(verb, request.resources, request.token, request.shared, request.timeout).await?.reply()
+        self.call(verb, request.resources, request.token, request.shared, request.timeout).await?.acquired()
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Extend(request.ttl);
-        self.ask(verb, request.resources, request.token, request.shared, request.timeout).await?.reply()
+        self.call(verb, request.resources, request.token, request.shared, request.timeout).await?.acquired()
     }
 
     fn can_shorten(&self) -> bool {
@@ -70,7 +73,7 @@ impl LockBackend for Wire {
 
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Shorten(request.ttl);
-        self.ask(verb, request.resources, request.token, request.shared, request.timeout).await?.reply()
+        self.call(verb, request.resources, request.token, request.shared, request.timeout).await?.acquired()
     }
 
     fn can_fence(&self) -> bool {
@@ -80,22 +83,22 @@ impl LockBackend for Wire {
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
         let AcquireFenced { ttl, proposal, counter_ttl, .. } = request;
         let verb = Verb::AcquireFenced { ttl, proposal, counter_ttl };
-        self.ask(verb, request.resources, request.token, false, request.timeout).await?.fenced()
+        self.call(verb, request.resources, request.token, false, request.timeout).await?.fenced()
     }
 
     async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
         let Raise { fence, ttl, counter_ttl, .. } = request;
         let verb = Verb::Raise { fence, ttl, counter_ttl };
-        self.ask(verb, request.resources, request.token, false, request.timeout).await?.fenced()
+        self.call(verb, request.resources, request.token, false, request.timeout).await?.fenced()
     }
 
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Replace(request.old.clone(), request.ttl);
-        self.ask(verb, request.resources, request.new, request.shared, request.timeout).await?.reply()
+        self.call(verb, request.resources, request.new, request.shared, request.timeout).await?.acquired()
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        self.ask(Verb::Release, request.resources, request.token, request.shared, request.timeout)
+        self.call(Verb::Release, request.resources, request.token, request.shared, request.timeout)
             .await?
             .released()
     }
@@ -104,7 +107,7 @@ impl LockBackend for Wire {
         true
     }
 
-    /// Without faults, as no lock depends on it.
+    /// Adds latency but no faults, because mutual exclusion does not depend on holding back readers.
     async fn hold_back(&self, request: HoldBack<'_>) -> Result<(), BackendError> {
         let latency = self.network.state().latency(self.client, self.node);
         self.process.sleep(latency).await;
@@ -117,34 +120,35 @@ impl LockBackend for Wire {
 
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
         let verb = Verb::Annotate(request.note.map(str::to_owned));
-        self.ask(verb, request.resources, request.token, false, request.timeout).await?.annotated()
+        self.call(verb, request.resources, request.token, false, request.timeout).await?.annotated()
     }
 
-    /// Without faults, as nothing depends on it.
+    /// Adds latency but no faults, because mutual exclusion does not depend on inspecting keys.
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
         let latency = self.network.state().latency(self.client, self.node);
         self.process.sleep(latency).await;
         self.network.0.nodes[self.node].inspect(request).await
     }
 
-    /// Over a connection of its own. A report can be lost, or come late, or for nothing.
+    /// Waits for a release notification, which arrives on a separate connection. Faults can lose or delay the
+    /// notification, or send one although nothing was released.
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
         let shared = &self.network.0;
-        let (is_lost, is_wrong, mut latency) = {
+        let (is_lost, is_spurious, mut latency) = {
             let mut state = self.network.state();
-            let is_lost = state.strikes(Fault::LoseReply, 0.1);
-            let is_wrong = state.strikes(Fault::Duplicate, 0.1);
-            (is_lost, is_wrong, state.latency(self.client, self.node))
+            let is_lost = state.should_inject(Fault::LoseReply, 0.1);
+            let is_spurious = state.should_inject(Fault::Duplicate, 0.1);
+            (is_lost, is_spurious, state.latency(self.client, self.node))
         };
-        if self.network.state().strikes(Fault::Delay, 0.1) {
+        if self.network.state().should_inject(Fault::Delay, 0.1) {
             latency *= 100;
         }
-        let reported = if is_wrong { Ok(()) } else { shared.nodes[self.node].watch(request).await };
+        let notification = if is_spurious { Ok(()) } else { shared.nodes[self.node].watch(request).await };
         if is_lost {
             pending::<()>().await;
         }
         self.process.sleep(latency).await;
-        reported
+        notification
     }
 
     fn name(&self) -> Option<&str> {
@@ -167,35 +171,35 @@ impl fmt::Debug for Wire {
 }
 
 impl Reply {
-    fn reply(self) -> Result<AcquireReply, BackendError> {
+    fn acquired(self) -> Result<AcquireReply, BackendError> {
         match self {
             Self::Acquired(reply) => Ok(reply),
-            _ => Err(unreadable()),
+            _ => Err(mismatched_reply()),
         }
     }
 
     fn fenced(self) -> Result<FencedReply, BackendError> {
         match self {
             Self::Fenced(reply) => Ok(reply),
-            _ => Err(unreadable()),
+            _ => Err(mismatched_reply()),
         }
     }
 
     fn released(self) -> Result<ReleaseReply, BackendError> {
         match self {
             Self::Released(released) => Ok(released),
-            _ => Err(unreadable()),
+            _ => Err(mismatched_reply()),
         }
     }
 
     fn annotated(self) -> Result<(), BackendError> {
         match self {
             Self::Annotated => Ok(()),
-            _ => Err(unreadable()),
+            _ => Err(mismatched_reply()),
         }
     }
 }
 
-fn unreadable() -> BackendError {
+fn mismatched_reply() -> BackendError {
     BackendError::new(BackendErrorKind::Indeterminate, "the reply to another request")
 }

@@ -1,4 +1,6 @@
-//! `redlock run --at-least`: a job runs once a period, on however many machines.
+//! Tests `redlock run --at-least`, which keeps the lock for a minimum time even if the command ends sooner.
+//! The option lets several machines schedule the same job, and still run it only once per period. Each
+//! `redlock` process in these tests stands for one machine.
 
 use std::{
     thread::sleep,
@@ -8,22 +10,23 @@ use std::{
 use redlock_tests::server::{Server, everywhere};
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, at_once, soon};
+use crate::cli::process::{CommandLine, in_parallel, soon};
 
 const AT_LEAST: Duration = Duration::from_secs(3);
 
-/// Appends a line to a file of all machines, and exits with `code`.
+/// Returns a script that records its run in a file in `shared`, and then exits with `code`.
 fn job(shared: &tempfile::TempDir, code: i32) -> String {
     format!("echo run >>{}/runs; exit {code}", shared.path().display())
 }
 
-fn runs(shared: &tempfile::TempDir) -> usize {
+/// Returns how many times the script from `job` has run.
+fn count_runs(shared: &tempfile::TempDir) -> usize {
     std::fs::read_to_string(shared.path().join("runs")).unwrap_or_default().lines().count()
 }
 
 #[test]
-fn machines_whose_clocks_differ_run_a_short_job_once_and_its_exit_code_is_seen() {
-    at_once([(0, 0), (3, 1)], |(code, down)| {
+fn short_job_runs_once_per_period_and_keeps_its_exit_code() {
+    in_parallel([(0, 0), (3, 1)], |(code, down)| {
         let mut servers = Server::start_some(3);
         servers.truncate(3 - down);
         let shared = tempfile::TempDir::new().unwrap();
@@ -34,10 +37,12 @@ fn machines_whose_clocks_differ_run_a_short_job_once_and_its_exit_code_is_seen()
             line.variable("REDLOCK_NODES", &urls.join(",")).script(&job(&shared, code)).finish()
         };
         let first = run("");
-        // The first call may have built the command.
+        // Work out the start time afterwards, because the first `run` may have had to compile `redlock`
+        // first.
         let start = Instant::now().checked_sub(first.took).unwrap();
         assert_eq!((first.code, first.out.as_str(), first.err.as_str()), (code, "", ""));
-        // The last one begins before the time has passed, and may be late on a busy machine.
+        // Runs that start within the `--at-least` period must be refused. On a busy machine, however, the
+        // last of them may reach the servers only after the period has ended, and then it runs the job.
         let mut free_at = start + first.took + AT_LEAST * 102 / 100;
         let mut expected = 1;
         while start.elapsed() < AT_LEAST - Duration::from_secs(1) {
@@ -50,17 +55,17 @@ fn machines_whose_clocks_differ_run_a_short_job_once_and_its_exit_code_is_seen()
             }
             sleep(Duration::from_millis(200));
         }
-        assert_eq!(runs(&shared), expected);
-        // The keys outlive it by the drift.
+        assert_eq!(count_runs(&shared), expected);
+        // Wait until the keys expire, which is later than `--at-least` by the allowance for clock drift.
         sleep(free_at.saturating_duration_since(Instant::now()));
         let next = run("--fenced");
         assert_eq!((next.code, next.err.as_str()), (code, ""));
-        assert_eq!(runs(&shared), expected + 1);
+        assert_eq!(count_runs(&shared), expected + 1);
     });
 }
 
 #[test]
-fn it_says_for_how_long_the_lock_stays_only_when_asked() {
+fn verbose_output_says_whether_the_lock_was_kept_or_released() {
     let servers = Server::start_some(3);
     let ended = CommandLine::new(&servers, "run --verbose --at-least 1m x").script("true").finish();
     assert_eq!(ended.code, 0);
@@ -77,7 +82,7 @@ fn it_says_for_how_long_the_lock_stays_only_when_asked() {
 }
 
 #[test]
-fn the_lock_stays_when_the_command_is_stopped_sooner_and_not_when_it_cannot_start() {
+fn lock_is_kept_if_the_command_is_stopped_but_released_if_it_cannot_start() {
     let servers = Server::start_some(3);
     let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms --at-least 1m x").script("sleep 20");
     let ended = ended.finish();
@@ -88,7 +93,10 @@ fn the_lock_stays_when_the_command_is_stopped_sooner_and_not_when_it_cannot_star
     let ended =
         CommandLine::new(&servers, "run --at-least 1m y").arguments(["--", "no-such-command"]).finish();
     assert_eq!(ended.code, 127);
-    assert!(everywhere(&servers, "y", None), "another machine may have the program");
+    assert!(
+        everywhere(&servers, "y", None),
+        "the lock must be released, so that another machine can run the job"
+    );
     let mut stopped =
         CommandLine::new(&servers, "run --at-least 1m z").script("echo go >go; sleep 20").start();
     stopped.wait_for("go");
@@ -104,14 +112,14 @@ fn the_lock_stays_when_the_command_is_stopped_sooner_and_not_when_it_cannot_star
 }
 
 #[test]
-fn the_lock_stays_when_redlock_is_killed() {
+fn lock_is_kept_when_redlock_is_killed() {
     let servers = Server::start_some(3);
     let script = "echo $$ >pid; exec sleep 20";
     let mut process = CommandLine::new(&servers, "run --ttl 9s --at-least 1m x").script(script).start();
     let pid = process.wait_for("pid");
     process.signal(Signal::KILL);
     process.finish();
-    // Its watchdog stops the command, as ever.
+    // The watchdog stops the command, just as it does without `--at-least`.
     assert!(soon(|| !std::path::Path::new(&format!("/proc/{pid}/stat")).exists()));
     assert!(servers[0].ttl("x").unwrap() > Duration::from_secs(30));
     let other = CommandLine::new(&servers, "run --no-wait x").script("true").finish();
@@ -119,7 +127,7 @@ fn the_lock_stays_when_redlock_is_killed() {
 }
 
 #[test]
-fn a_time_that_max_ttl_does_not_allow_is_refused() {
+fn durations_above_max_ttl_are_usage_errors() {
     let servers = Server::start_some(3);
     let refused = |options: &str| {
         let ended = CommandLine::new(&servers, &format!("run {options} x")).script("echo ran").finish();
@@ -131,7 +139,7 @@ fn a_time_that_max_ttl_does_not_allow_is_refused() {
         "redlock: --at-least 1m needs a TTL of 1m 609ms to allow for clock drift, but the maximum TTL is \
          1m; use a shorter --at-least\n"
     );
-    let said = refused("--max-ttl 10s --at-least 5s --ttl 20s");
-    assert_eq!(said, "redlock: invalid request: a TTL of 20s is too long: the maximum is 10s\n");
+    let stderr = refused("--max-ttl 10s --at-least 5s --ttl 20s");
+    assert_eq!(stderr, "redlock: invalid request: a TTL of 20s is too long: the maximum is 10s\n");
     assert!(everywhere(&servers, "x", None));
 }

@@ -1,13 +1,16 @@
-//! What the command has started, and that has a session of its own: it ends with the command, unless it is a
-//! daemon.
+//! Tests how `redlock run` stops descendants of the command that have started their own session, and so do
+//! not receive signals sent to the command's process group. These descendants must end with the command. The
+//! exception is a daemon, whose parent has already exited: `redlock` leaves it running and prints its PID.
 
 use redlock_tests::server::{Server, everywhere};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::process::{CommandLine, Process, at_once, runs, soon};
+use crate::cli::process::{CommandLine, Process, in_parallel, is_running, soon};
 
-/// Each writes its process id to `other` when it is up. `true` keeps a shell from becoming what it runs.
-const WITH_SESSIONS: [(&str, &str); 4] = [
+/// Scripts that start a descendant in a new session, each with a description. The descendant writes its PID
+/// to the file `other` once it is running. The final `true` stops the shell from calling `exec` on its last
+/// command, which would leave the descendant without that shell as its parent.
+const SESSION_SCRIPTS: [(&str, &str); 4] = [
     ("a session", "setsid -w sh -c 'echo $$ >other; exec sleep 60'; true"),
     (
         "a session within a session",
@@ -23,35 +26,36 @@ const WITH_SESSIONS: [(&str, &str); 4] = [
     ),
 ];
 
-/// It has lost its parent before `up` is there.
-const WITH_DAEMON: &str = "
+/// A script that starts a daemon. The daemon's parent has exited by the time the file `up` appears.
+const DAEMON_SCRIPT: &str = "
 (setsid sh -c 'echo $$ >other; exec sleep 60' &)
 while [ ! -s other ]; do sleep 0.1; done
 echo up >up
 while :; do sleep 0.1; done
 ";
 
-/// How the command is made to end.
+/// The event that makes the command end: the loss of the lock, or a signal to `redlock`.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum End {
+enum StopCause {
     LockLost,
     Signal(Signal),
 }
 
-const ENDS: [End; 3] = [End::LockLost, End::Signal(Signal::TERM), End::Signal(Signal::KILL)];
+const STOP_CAUSES: [StopCause; 3] =
+    [StopCause::LockLost, StopCause::Signal(Signal::TERM), StopCause::Signal(Signal::KILL)];
 
-/// A command that runs under the lock `name`, and the process id in `other`.
+/// Starts `script` under the lock `name`, and returns `redlock` and the PID of the script's descendant.
 fn start(servers: &[Server], name: &str, script: &str) -> (Process, String) {
     let line = CommandLine::new(servers, &format!("run --ttl 6s --kill-after 1s {name}"));
     let mut process = line.script(script).start();
-    let other = process.wait_for("other");
-    (process, other)
+    let descendant = process.wait_for("other");
+    (process, descendant)
 }
 
-fn end(servers: &[Server], name: &str, process: &Process, how: End) {
-    match how {
-        End::LockLost => servers.iter().for_each(|server| server.command::<()>(&["DEL", name])),
-        End::Signal(signal) => process.signal(signal),
+fn stop_command(servers: &[Server], name: &str, process: &Process, cause: StopCause) {
+    match cause {
+        StopCause::LockLost => servers.iter().for_each(|server| server.command::<()>(&["DEL", name])),
+        StopCause::Signal(signal) => process.signal(signal),
     }
 }
 
@@ -60,72 +64,94 @@ fn kill(pid: &str) {
 }
 
 #[test]
-fn all_that_descends_from_the_command_ends_with_it_whatever_its_session() {
+fn descendants_in_other_sessions_are_stopped_with_the_command() {
     let servers = Server::start_some(3);
-    let cases = WITH_SESSIONS.iter().flat_map(|(what, script)| ENDS.map(|how| (what, script, how)));
-    // Nothing but its end releases the lock then, however long that takes.
-    let endless = |what: &str, how| how == End::Signal(Signal::TERM) && what.contains("ignores");
-    let cases = cases.filter(|(what, _, how)| !endless(what, *how));
-    at_once(cases.enumerate(), |(number, (what, script, how))| {
+    let cases = SESSION_SCRIPTS
+        .iter()
+        .flat_map(|(description, script)| STOP_CAUSES.map(|cause| (description, script, cause)));
+    // Skip the cases that would never finish. After forwarding SIGTERM, `redlock` waits without a time limit
+    // for a descendant that ignores the signal.
+    let endless = |description: &str, cause| {
+        cause == StopCause::Signal(Signal::TERM) && description.contains("ignores")
+    };
+    let cases = cases.filter(|(description, _, cause)| !endless(description, *cause));
+    in_parallel(cases.enumerate(), |(number, (description, script, cause))| {
         let name = format!("x{number}");
-        let (mut process, other) = start(&servers, &name, script);
-        end(&servers, &name, &process, how);
+        let (mut process, descendant) = start(&servers, &name, script);
+        stop_command(&servers, &name, &process, cause);
         let ended = process.wait();
-        // The watchdog of a `redlock run` that was killed needs its time.
-        let gone = if how == End::Signal(Signal::KILL) { soon(|| !runs(&other)) } else { !runs(&other) };
-        kill(&other);
-        assert!(gone, "{what} goes on, {how:?}: {}", ended.err);
-        assert!(!ended.err.contains("not stopped"), "{what}, {how:?}: {}", ended.err);
-        assert!(how == End::Signal(Signal::KILL) || everywhere(&servers, &name, None), "{what}, {how:?}");
+        // If `redlock` was killed, its watchdog may still be stopping the descendant, so wait for that.
+        let gone = if cause == StopCause::Signal(Signal::KILL) {
+            soon(|| !is_running(&descendant))
+        } else {
+            !is_running(&descendant)
+        };
+        kill(&descendant);
+        assert!(gone, "{description} is still running, {cause:?}: {}", ended.err);
+        assert!(!ended.err.contains("not stopped"), "{description}, {cause:?}: {}", ended.err);
+        assert!(
+            cause == StopCause::Signal(Signal::KILL) || everywhere(&servers, &name, None),
+            "{description}, {cause:?}"
+        );
     });
 }
 
 #[test]
-fn the_lock_stays_until_what_ignores_sigterm_in_a_session_of_its_own_has_ended() {
+fn lock_is_held_until_a_descendant_that_ignores_sigterm_exits() {
     let servers = Server::start_some(3);
-    let (mut process, other) = start(&servers, "x", WITH_SESSIONS[2].1);
+    let (mut process, descendant) = start(&servers, "x", SESSION_SCRIPTS[2].1);
     process.signal(Signal::TERM);
     let reported = soon(|| process.err().contains("the command has ended, but process group "));
     let held = !everywhere(&servers, "x", None);
-    kill(&other);
+    kill(&descendant);
     assert!(reported && held, "{}", process.err());
     assert_eq!(process.wait().code, 143);
     assert!(everywhere(&servers, "x", None));
 }
 
-/// As a service manager does with what has not ended in time.
+/// Imitates a service manager, which sends SIGTERM and then SIGKILL if the service does not exit in time. The
+/// SIGTERM ends the descendant's parent, but the watchdog must not mistake the orphan for a daemon.
 #[test]
-fn what_has_lost_its_parent_by_sigterm_ends_when_redlock_is_killed_afterwards() {
+fn descendant_orphaned_by_sigterm_is_stopped_when_redlock_is_killed() {
     let servers = Server::start_some(3);
-    at_once(WITH_SESSIONS[2..].iter().zip(["x", "y"]), |((what, script), name)| {
-        let (mut process, other) = start(&servers, name, script);
+    in_parallel(SESSION_SCRIPTS[2..].iter().zip(["x", "y"]), |((description, script), name)| {
+        let (mut process, descendant) = start(&servers, name, script);
         process.signal(Signal::TERM);
-        assert!(soon(|| process.err().contains("the command has ended, but process group ")), "{what}");
+        assert!(
+            soon(|| process.err().contains("the command has ended, but process group ")),
+            "{description}"
+        );
         process.signal(Signal::KILL);
         process.wait();
-        let gone = soon(|| !runs(&other));
-        kill(&other);
-        assert!(gone, "{what} goes on: {}", process.err());
+        let gone = soon(|| !is_running(&descendant));
+        kill(&descendant);
+        assert!(gone, "{description} is still running: {}", process.err());
     });
 }
 
 #[test]
-fn a_daemon_goes_on_and_is_named() {
+fn daemon_keeps_running_and_its_pid_is_reported() {
     let servers = Server::start_some(3);
-    at_once(ENDS.into_iter().zip(["x", "y", "z"]), |(how, name)| {
-        let (mut process, other) = start(&servers, name, WITH_DAEMON);
+    in_parallel(STOP_CAUSES.into_iter().zip(["x", "y", "z"]), |(cause, name)| {
+        let (mut process, descendant) = start(&servers, name, DAEMON_SCRIPT);
         process.wait_for("up");
-        end(&servers, name, &process, how);
+        stop_command(&servers, name, &process, cause);
         let ended = process.wait();
-        let watchdog_is_done = || how != End::Signal(Signal::KILL) || everywhere(&servers, name, None);
+        let watchdog_is_done =
+            || cause != StopCause::Signal(Signal::KILL) || everywhere(&servers, name, None);
         assert!(soon(watchdog_is_done));
-        let goes_on = runs(&other);
-        kill(&other);
-        assert!(goes_on, "{how:?}: {}", ended.err);
+        let survived = is_running(&descendant);
+        kill(&descendant);
+        assert!(survived, "{cause:?}: {}", ended.err);
         let line = format!(
             "redlock: these processes were not stopped, and keep running without the lock on \
-             {name}: {other}\n"
+             {name}: {descendant}\n"
         );
-        assert_eq!(ended.err.ends_with(&line), how != End::Signal(Signal::KILL), "{how:?}: {}", ended.err);
+        assert_eq!(
+            ended.err.ends_with(&line),
+            cause != StopCause::Signal(Signal::KILL),
+            "{cause:?}: {}",
+            ended.err
+        );
     });
 }

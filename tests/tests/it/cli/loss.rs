@@ -1,4 +1,6 @@
-//! `redlock run` when the lock is lost, or `redlock` itself is.
+//! Tests that the command is stopped when its lock is lost, so that it does not keep running beside the next
+//! holder. The tests delete or overwrite the keys, or pause or kill servers, and expect exit code 79 (lock
+//! lost). Other tests kill or suspend `redlock` itself, and then its watchdog process must stop the command.
 
 use std::{
     fs,
@@ -8,21 +10,24 @@ use std::{
 use redlock_tests::server::Server;
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, Process, at_once, is_extended, runs, soon};
+use crate::cli::process::{CommandLine, Process, in_parallel, is_extended, is_running, soon};
 
-/// A sixth of it is what a busy machine has to end the command.
+/// The TTL that most of these tests pass to `--ttl`. It is this long because the watchdog has only a sixth of
+/// the TTL to stop the command, and that must be enough on a busy machine.
 const TTL: Duration = Duration::from_secs(9);
 
-/// Leaves a process in the background, ignores SIGTERM, and writes to `beat` for as long as it runs.
-const STUBBORN: &str = r#"
+/// A script that only SIGKILL can stop. It starts a background process that ignores SIGTERM, records its own
+/// SIGTERM in the file `term`, and appends a heartbeat to the file `beat` for as long as it runs.
+const SURVIVES_SIGTERM: &str = r#"
 sh -c 'trap "" TERM; while :; do sleep 0.1; done' & echo $! >background
 trap "echo term >term" TERM
 while :; do echo beat >>beat; sleep 0.1; done
 "#;
-/// Cleans up at SIGTERM.
-const TIDY: &str = r#"trap 'echo term >term; exit 0' TERM; echo up >up; while :; do sleep 0.1; done"#;
+/// A script that records SIGTERM in the file `term`, and then exits with 0.
+const EXITS_ON_SIGTERM: &str =
+    r#"trap 'echo term >term; exit 0' TERM; echo up >up; while :; do sleep 0.1; done"#;
 
-/// Starts a script, and waits until all servers hold the key.
+/// Runs `script` under the lock `x`, and waits until it has written `file` and all servers have the key.
 fn start(servers: &[Server], options: &str, script: &str, file: &str) -> Process {
     let mut process = CommandLine::new(servers, &format!("run {options} x")).script(script).start();
     process.wait_for(file);
@@ -30,17 +35,17 @@ fn start(servers: &[Server], options: &str, script: &str, file: &str) -> Process
     process
 }
 
-/// For how long after `since` the command wrote to `beat`. Not at all where a busy machine let it do nothing
-/// between then and its end.
-fn lived(process: &Process, since: SystemTime) -> Duration {
+/// Returns how long the command kept running after `since`, judging by its last write to `beat`. The result
+/// is zero if a busy machine gave the command no chance to write after `since`.
+fn time_alive_since(process: &Process, since: SystemTime) -> Duration {
     let last = fs::metadata(process.path("beat")).unwrap().modified().unwrap();
     last.duration_since(since).unwrap_or_default()
 }
 
 #[test]
-fn a_lock_that_was_taken_away_stops_the_command() {
+fn command_is_stopped_when_another_client_overwrites_the_keys() {
     let servers = Server::start_some(3);
-    let mut process = start(&servers, "", TIDY, "up");
+    let mut process = start(&servers, "", EXITS_ON_SIGTERM, "up");
     for server in &servers[..2] {
         server.command::<()>(&["SET", "x", "another"]);
     }
@@ -56,42 +61,43 @@ fn a_lock_that_was_taken_away_stops_the_command() {
 }
 
 #[test]
-fn a_command_that_does_not_stop_is_killed_with_all_that_it_started() {
+fn command_that_ignores_sigterm_is_killed_with_its_children() {
     let servers = Server::start_some(3);
-    let mut process = start(&servers, "--ttl 9s --kill-after 3s", STUBBORN, "beat");
+    let mut process = start(&servers, "--ttl 9s --kill-after 3s", SURVIVES_SIGTERM, "beat");
     let background = process.wait_for("background");
-    assert!(runs(&background));
+    assert!(is_running(&background));
     servers.iter().for_each(|server| server.command::<()>(&["DEL", "x"]));
     let ended = process.wait();
     assert_eq!(ended.code, 79, "{}", ended.err);
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
-    assert!(soon(|| !runs(&background)), "it goes on in the background");
+    assert!(soon(|| !is_running(&background)), "the background process is still running");
 }
 
 #[test]
-fn when_a_majority_falls_silent_the_command_is_gone_before_the_lock_ends() {
+fn command_ends_before_the_lock_expires_when_a_majority_is_unresponsive() {
     let servers = Server::start_some(3);
-    let mut process = start(&servers, "--ttl 9s", STUBBORN, "beat");
+    let mut process = start(&servers, "--ttl 9s", SURVIVES_SIGTERM, "beat");
     let background = process.wait_for("background");
     servers[..2].iter().for_each(Server::pause);
     let paused = SystemTime::now();
     let ended = process.wait();
     assert_eq!(ended.code, 79, "{}", ended.err);
-    let lived = lived(&process, paused);
-    // No key lives longer, as the last extension was before this.
-    assert!(lived < TTL, "{lived:?}: {}", ended.err);
+    let time_alive = time_alive_since(&process, paused);
+    // The last successful extension came before the pause, so the lock expires within one TTL of the pause.
+    // The command must have ended by then.
+    assert!(time_alive < TTL, "{time_alive:?}: {}", ended.err);
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
-    assert!(soon(|| !runs(&background)));
+    assert!(soon(|| !is_running(&background)));
     assert!(ended.err.contains("cannot extend the lock on x on a quorum"), "{}", ended.err);
-    let silent = |server: &Server| ended.err.contains(&format!("{}: indeterminate", server.address()));
-    assert!(servers[..2].iter().all(silent), "{}", ended.err);
+    let is_reported = |server: &Server| ended.err.contains(&format!("{}: indeterminate", server.address()));
+    assert!(servers[..2].iter().all(is_reported), "{}", ended.err);
     servers.iter().for_each(Server::resume);
 }
 
 #[test]
-fn when_a_majority_dies_the_command_is_stopped() {
+fn command_is_stopped_when_a_majority_of_servers_dies() {
     let mut servers = Server::start_some(3);
-    let mut process = start(&servers, "--ttl 9s", TIDY, "up");
+    let mut process = start(&servers, "--ttl 9s", EXITS_ON_SIGTERM, "up");
     servers[0].kill();
     servers[2].kill();
     let ended = process.wait();
@@ -101,12 +107,12 @@ fn when_a_majority_dies_the_command_is_stopped() {
 }
 
 #[test]
-fn a_minority_that_stops_or_dies_does_not_matter() {
-    at_once([true, false], |stop| {
+fn command_keeps_running_when_a_minority_is_paused_or_killed() {
+    in_parallel([true, false], |pause| {
         let mut servers = Server::start_some(3);
         let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 5";
         let mut process = start(&servers, "--ttl 9s", script, "up");
-        if stop {
+        if pause {
             servers[1].pause();
         } else {
             servers[1].kill();
@@ -115,10 +121,10 @@ fn a_minority_that_stops_or_dies_does_not_matter() {
         assert!(soon(|| process.err().ends_with("; the lock still has a quorum\n")), "{}", process.err());
         fs::write(process.path("go"), "").unwrap();
         let ended = process.wait();
-        assert_eq!(ended.code, 5, "stopped: {stop}: {}", ended.err);
-        assert_eq!(ended.err.lines().count(), 1, "stopped: {stop}: {}", ended.err);
+        assert_eq!(ended.code, 5, "paused: {pause}: {}", ended.err);
+        assert_eq!(ended.err.lines().count(), 1, "paused: {pause}: {}", ended.err);
         assert!(servers[0].get("x").is_none() && servers[2].get("x").is_none());
-        if stop {
+        if pause {
             servers[1].resume();
             assert!(soon(|| servers[1].get("x").is_none()));
         }
@@ -126,7 +132,7 @@ fn a_minority_that_stops_or_dies_does_not_matter() {
 }
 
 #[test]
-fn success_means_that_the_lock_was_held_to_the_end() {
+fn successful_command_exits_with_79_if_the_lock_was_lost() {
     let servers = Server::start_some(3);
     let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 0";
     let mut process = start(&servers, "--ttl 1m", script, "up");
@@ -138,52 +144,60 @@ fn success_means_that_the_lock_was_held_to_the_end() {
 }
 
 #[test]
-fn when_redlock_is_killed_its_watchdog_stops_the_command_and_the_lock_ends_with_its_ttl() {
+fn watchdog_stops_the_command_when_redlock_is_killed() {
     let servers = Server::start_some(3);
-    let mut process = start(&servers, "--ttl 9s --kill-after 3s", STUBBORN, "beat");
+    let mut process = start(&servers, "--ttl 9s --kill-after 3s", SURVIVES_SIGTERM, "beat");
     let background = process.wait_for("background");
     let killed = SystemTime::now();
     process.signal(Signal::KILL);
     assert_eq!(process.wait().code, 137);
-    assert!(soon(|| !runs(&background)), "it goes on in the background");
+    assert!(soon(|| !is_running(&background)), "the background process is still running");
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
     assert!(process.err().contains("redlock was killed: stopping the command"), "{}", process.err());
-    let lived = lived(&process, killed);
-    assert!(lived < TTL, "{lived:?}");
-    assert!(soon(|| servers.iter().all(|server| server.get("x").is_none())), "the lock stays");
+    let time_alive = time_alive_since(&process, killed);
+    assert!(time_alive < TTL, "{time_alive:?}");
+    assert!(soon(|| servers.iter().all(|server| server.get("x").is_none())), "the lock did not expire");
 }
 
 #[test]
-fn when_redlock_is_stopped_its_watchdog_stops_the_command_before_the_lock_ends() {
+fn watchdog_stops_the_command_before_expiry_when_redlock_is_suspended() {
     let servers = Server::start_some(3);
-    let mut process = start(&servers, "--ttl 9s", STUBBORN, "beat");
+    let mut process = start(&servers, "--ttl 9s", SURVIVES_SIGTERM, "beat");
     let background = process.wait_for("background");
     let stopped = SystemTime::now();
     process.signal(Signal::STOP);
-    assert!(soon(|| !runs(&background)), "it goes on in the background");
-    let lived = lived(&process, stopped);
-    assert!(lived < TTL, "{lived:?}");
+    assert!(soon(|| !is_running(&background)), "the background process is still running");
+    let time_alive = time_alive_since(&process, stopped);
+    assert!(time_alive < TTL, "{time_alive:?}");
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
     process.signal(Signal::CONT);
     let ended = process.wait();
     assert_eq!(ended.code, 79, "{}", ended.err);
 }
 
+/// The run must not look like a success, even if the command handles the watchdog's SIGTERM and exits with 0.
 #[test]
-fn a_command_that_the_watchdog_has_stopped_did_not_end_by_itself() {
-    let tidy = "trap 'exit 0' TERM; echo $$ >up; while :; do sleep 0.1; done";
-    let stubborn = r#"sh -c 'trap "" TERM; while :; do sleep 0.1; done' & echo $! >background;"#;
-    at_once(["echo $$ >up; exec sleep 30", tidy, &format!("{stubborn} {tidy}")], |script| {
-        let servers = Server::start_some(3);
-        let mut process = start(&servers, "--ttl 5s", script, "up");
-        let command = process.wait_for("up");
-        process.signal(Signal::STOP);
-        // A sixth of the TTL before the lock ends.
-        assert!(soon(|| !runs(&command)), "{}", process.err());
-        process.signal(Signal::CONT);
-        let ended = process.wait();
-        assert_eq!(ended.code, 79, "{script}: {ended:?}");
-        let background = process.read("background");
-        assert!(background.is_empty() || !runs(background.trim()), "it goes on: {}", ended.err);
-    });
+fn exit_code_is_79_whenever_the_watchdog_stopped_the_command() {
+    let exits_on_sigterm = "trap 'exit 0' TERM; echo $$ >up; while :; do sleep 0.1; done";
+    let starts_background = r#"sh -c 'trap "" TERM; while :; do sleep 0.1; done' & echo $! >background;"#;
+    in_parallel(
+        ["echo $$ >up; exec sleep 30", exits_on_sigterm, &format!("{starts_background} {exits_on_sigterm}")],
+        |script| {
+            let servers = Server::start_some(3);
+            let mut process = start(&servers, "--ttl 5s", script, "up");
+            let command = process.wait_for("up");
+            process.signal(Signal::STOP);
+            // The watchdog sends SIGTERM a sixth of the TTL before the lock expires.
+            assert!(soon(|| !is_running(&command)), "{}", process.err());
+            process.signal(Signal::CONT);
+            let ended = process.wait();
+            assert_eq!(ended.code, 79, "{script}: {ended:?}");
+            let background = process.read("background");
+            assert!(
+                background.is_empty() || !is_running(background.trim()),
+                "the background process is still running: {}",
+                ended.err
+            );
+        },
+    );
 }

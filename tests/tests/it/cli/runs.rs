@@ -1,34 +1,37 @@
-//! `redlock run` when all goes well, and when the lock cannot be acquired.
+//! Tests `redlock run` in normal operation, and when it cannot acquire the lock. The tests run shell scripts
+//! under locks on real servers. They check the exit code, the command's environment, the messages on standard
+//! error and the keys on the servers.
 
 use std::{fs, time::Duration};
 
 use redlock_tests::server::{ReservedPort, Server, everywhere};
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, at_once, is_extended, soon};
+use crate::cli::process::{CommandLine, in_parallel, is_extended, soon};
 
 mod tls;
 
-const OTHER: &str = "ffffffffffffffffffffffffffffffff";
+/// A lock token that stands for another client.
+const OTHER_TOKEN: &str = "ffffffffffffffffffffffffffffffff";
 
-fn gone(servers: &[Server], key: &str) -> bool {
+fn is_released(servers: &[Server], key: &str) -> bool {
     servers.iter().all(|server| server.get(key).is_none())
 }
 
 #[test]
-fn the_exit_code_of_the_command_is_passed_on_and_the_lock_is_gone_by_then() {
+fn exit_code_is_passed_on_and_the_lock_is_released() {
     let servers = Server::start_some(3);
     for (script, code) in
         [("true", 0), ("exit 3", 3), ("exit 255", 255), ("kill -9 $$", 137), ("kill -15 $$", 143)]
     {
         let ended = CommandLine::new(&servers, "run x").script(script).finish();
         assert_eq!((ended.code, ended.err.as_str(), ended.out.as_str()), (code, "", ""), "{script}");
-        assert!(gone(&servers, "x"), "{script}");
+        assert!(is_released(&servers, "x"), "{script}");
     }
 }
 
-/// Without `EVAL`, only servers with `DELIFEQ` or `DELEX` grant the lock. All servers grant it in the other
-/// cases.
+/// A user who may not run scripts can acquire the lock only on servers that support `DELIFEQ` or `DELEX`. In
+/// the other cases, every server version grants the lock, and only the extension fails.
 #[test]
 fn command_is_not_started_if_the_user_may_not_extend_the_lock() {
     let server = Server::start();
@@ -37,14 +40,14 @@ fn command_is_not_started_if_the_user_may_not_extend_the_lock() {
     {
         server.command::<()>(&["ACL", "SETUSER", "app", "reset", "on", ">secret", "~*", "+@all", denied]);
         let line = format!("run --node redis://app:secret@{} {options} x", server.address());
-        let ended = CommandLine::bare(&line).script("echo ran").finish();
+        let ended = CommandLine::without_nodes(&line).script("echo ran").finish();
         assert_eq!((ended.code, ended.out.as_str()), (78, ""), "{denied} {options}: {}", ended.err);
         assert!(soon(|| server.get("x").is_none()), "{denied} {options}: the lock was not released");
     }
 }
 
 #[test]
-fn all_nodes_hold_the_lock_while_the_command_runs_which_receives_the_holder_but_not_the_token() {
+fn command_runs_under_the_lock_and_sees_only_a_prefix_of_the_lock_token() {
     let servers = Server::start_some(3);
     let script = "env >env; echo end >end; while [ ! -e go ]; do sleep 0.1; done";
     let line = CommandLine::new(&servers, "run --ttl 5s").arguments(["x", "a name"]);
@@ -60,33 +63,33 @@ fn all_nodes_hold_the_lock_while_the_command_runs_which_receives_the_holder_but_
     assert!(!variables.contains(&token[..9]), "{variables}");
     fs::write(process.path("go"), "").unwrap();
     assert_eq!(process.finish().code, 0);
-    assert!(gone(&servers, "x") && gone(&servers, "a name"));
+    assert!(is_released(&servers, "x") && is_released(&servers, "a name"));
 }
 
 #[test]
-fn the_command_receives_a_fencing_token_that_is_higher_each_time() {
+fn fenced_command_receives_increasing_fencing_tokens() {
     let servers = Server::start_some(3);
-    let fence = |arguments: &str| {
+    let fencing_token = |arguments: &str| {
         let line = CommandLine::new(&servers, arguments).variable("REDLOCK_FENCE", "of another lock");
         let ended = line.script("printf %s \"${REDLOCK_FENCE-none}\"").finish();
         assert_eq!((ended.code, ended.err.as_str()), (0, ""));
         ended.out
     };
-    let [first, second] = [(); 2].map(|()| fence("run --fenced x y").parse::<u64>().unwrap());
+    let [first, second] = [(); 2].map(|()| fencing_token("run --fenced x y").parse::<u64>().unwrap());
     assert!(first < second, "{first}, {second}");
-    assert_eq!(fence("run x"), "none");
+    assert_eq!(fencing_token("run x"), "none");
     let ended = CommandLine::new(&servers, "run --fenced --verbose x").script("true").finish();
     assert!(ended.err.contains(", with the fencing token "), "{}", ended.err);
 }
 
 #[test]
-fn standard_input_and_output_are_the_commands_own() {
+fn command_inherits_standard_input_output_and_error() {
     let servers = Server::start_some(3);
     let ended =
         CommandLine::new(&servers, "run --verbose x").input("in\n").script("cat; echo err >&2").finish();
     assert_eq!((ended.code, ended.out.as_str()), (0, "in\n"));
-    let own: Vec<&str> = ended.err.lines().filter(|line| !line.starts_with("redlock: ")).collect();
-    assert_eq!(own, ["err"]);
+    let command_stderr: Vec<&str> = ended.err.lines().filter(|line| !line.starts_with("redlock: ")).collect();
+    assert_eq!(command_stderr, ["err"]);
     for server in &servers {
         for verb in ["acquire: granted", "release: removed"] {
             let line = format!("redlock: {}: {verb}", server.address());
@@ -97,10 +100,10 @@ fn standard_input_and_output_are_the_commands_own() {
 }
 
 #[test]
-fn nodes_are_named_by_options_or_listed_in_the_environment() {
+fn nodes_come_from_options_or_the_environment() {
     let servers = Server::start_some(3);
     let [a, b, c] = [0, 1, 2].map(|server: usize| servers[server].address());
-    let seen = |line: CommandLine| {
+    let assert_locks_all_servers = |line: CommandLine| {
         let mut process = line.script("echo go >go; while [ ! -e end ]; do sleep 0.1; done").start();
         process.wait_for("go");
         assert!(soon(|| servers.iter().all(|server| server.get("x").is_some())));
@@ -110,13 +113,13 @@ fn nodes_are_named_by_options_or_listed_in_the_environment() {
     for list in [
         format!("{a},{b},{c}"),
         format!(" redis://{a}  {b}, redis://{c}\n"),
-        // As files and templates have them.
+        // A list from a configuration file may contain CRLF line endings, blank lines and comments.
         format!("{a}\r\n\r\n# another rack\r\n{b},\r\n{c} # the last, one\r\n"),
     ] {
-        seen(CommandLine::bare("run x").variable("REDLOCK_NODES", &list));
+        assert_locks_all_servers(CommandLine::without_nodes("run x").variable("REDLOCK_NODES", &list));
     }
     let options = format!("run --node {a} --node={b} --node redis://{c}/0 x");
-    seen(CommandLine::bare(&options).variable("REDLOCK_NODES", "127.0.0.1:1"));
+    assert_locks_all_servers(CommandLine::without_nodes(&options).variable("REDLOCK_NODES", "127.0.0.1:1"));
 }
 
 #[test]
@@ -135,17 +138,17 @@ fn commands_under_the_same_lock_exclude_each_other() {
         assert_eq!(ended.code, 0, "{ended:?}");
     }
     assert_eq!(fs::read_to_string(shared.path().join("turns")).unwrap().lines().count(), 5);
-    assert!(gone(&servers, "x"));
+    assert!(is_released(&servers, "x"));
 }
 
 #[test]
-fn a_lock_of_another_owner_is_reported_when_the_wait_is_over() {
+fn held_lock_gives_the_conflict_exit_code_after_the_wait() {
     let servers = Server::start_some(3);
     for server in &servers {
-        server.command::<()>(&["SET", "x", OTHER]);
+        server.command::<()>(&["SET", "x", OTHER_TOKEN]);
     }
     let ms = Duration::from_millis;
-    for (options, code, least) in [
+    for (options, code, min_wait) in [
         ("--no-wait", 75, ms(0)),
         ("--wait 0", 75, ms(0)),
         ("--wait 700ms", 75, ms(400)),
@@ -155,16 +158,17 @@ fn a_lock_of_another_owner_is_reported_when_the_wait_is_over() {
         let ended = CommandLine::new(&servers, &format!("run {options} x")).script("echo ran").finish();
         assert_eq!((ended.code, ended.out.as_str()), (code, ""), "{options}");
         assert!(ended.err.contains(r#""x" is held by another client"#), "{}", ended.err);
-        assert!(ended.took >= least && ended.took < ms(5_000), "{options}: {:?}", ended.took);
+        assert!(ended.took >= min_wait && ended.took < ms(5_000), "{options}: {:?}", ended.took);
     }
     let ended = CommandLine::new(&servers, "run --quiet --no-wait x").script("echo ran").finish();
     assert_eq!((ended.code, ended.err.as_str()), (75, ""));
-    assert!(everywhere(&servers, "x", Some(OTHER)));
+    assert!(everywhere(&servers, "x", Some(OTHER_TOKEN)));
 }
 
-/// As they save their data, or their network is cut, at the instant in which cron starts a job.
+/// Servers may stall briefly just when cron starts a job, for example while they save their data or during a
+/// network partition. `--no-wait` only means not to wait for another holder, so the job must still run.
 #[test]
-fn a_run_that_does_not_wait_runs_all_the_same_when_servers_stand_still_for_a_moment() {
+fn no_wait_tolerates_briefly_unresponsive_servers() {
     let servers = Server::start_some(3);
     servers.iter().for_each(Server::pause);
     let process = CommandLine::new(&servers, "run --verbose --no-wait x").script("echo ran").start();
@@ -175,23 +179,25 @@ fn a_run_that_does_not_wait_runs_all_the_same_when_servers_stand_still_for_a_mom
 }
 
 #[test]
-fn a_run_within_a_run_of_the_same_name_is_reported() {
+fn nested_run_on_the_same_names_reports_a_deadlock() {
     let servers = Server::start_some(3);
-    for within in [r#"exec "$@" -- "$@" -- echo ran"#, r#"exec "$@" -- "$1" run z -- "$@" -- echo ran"#] {
-        let line = CommandLine::new(&servers, "run x y").within(within);
-        waits_for_a_run_around_it(line, r#""x", "y""#);
+    for wrapper in [r#"exec "$@" -- "$@" -- echo ran"#, r#"exec "$@" -- "$1" run z -- "$@" -- echo ran"#] {
+        let line = CommandLine::new(&servers, "run x y").wrapped_in(wrapper);
+        assert_reports_deadlock(line, r#""x", "y""#);
     }
 
-    // The environment of a run that is over, and a lock of another: later, it says who that is.
-    servers.iter().for_each(|server| server.command::<()>(&["SET", "x", OTHER]));
+    // Here `REDLOCK_HOLDERS` names a run that has ended, and an unrelated client holds the lock. That is not
+    // a deadlock, so `redlock` prints only its usual message about waiting.
+    servers.iter().for_each(|server| server.command::<()>(&["SET", "x", OTHER_TOKEN]));
     let line = CommandLine::new(&servers, "run x").variable("REDLOCK_HOLDERS", "00112233");
     let process = line.script("echo ran").start();
     assert!(soon(|| process.err().ends_with('\n')));
     assert!(process.err().starts_with("redlock: waiting: "), "{}", process.err());
 }
 
-/// A run within another one says once that this one holds what it waits for, and goes on waiting.
-fn waits_for_a_run_around_it(line: CommandLine, held: &str) {
+/// Starts the nested runs in `line`, and asserts that the inner run reports exactly once that an enclosing
+/// run holds the locks `held`. The inner run must keep waiting until it receives SIGTERM.
+fn assert_reports_deadlock(line: CommandLine, held: &str) {
     let process = line.start();
     let line = format!(
         "redlock: deadlock: an enclosing `redlock run` already holds {held}; use another lock name\n"
@@ -204,25 +210,25 @@ fn waits_for_a_run_around_it(line: CommandLine, held: &str) {
 }
 
 #[test]
-fn a_run_that_waits_for_a_run_around_it_is_reported_whatever_they_lock() {
+fn nested_run_reports_a_deadlock_with_shared_permits_and_any() {
     let servers = Server::start_some(3);
     for (outer, inner, held) in [
         ("--shared a", "a", r#""a""#),
         ("--permits 1 b", "--permits 1 b", r#""b:permit:1""#),
         ("--any c", "--any c", r#""c""#),
     ] {
-        let within = format!("exec \"$@\" run {outer} -- \"$@\" run {inner} -- echo ran");
-        waits_for_a_run_around_it(CommandLine::new(&servers, "").within(&within), held);
+        let wrapper = format!("exec \"$@\" run {outer} -- \"$@\" run {inner} -- echo ran");
+        assert_reports_deadlock(CommandLine::new(&servers, "").wrapped_in(&wrapper), held);
     }
-    // The second permit is free.
-    let within = r#""$@" run --permits 2 d -- "$@" run --permits 2 d -- echo ran"#;
-    let ended = CommandLine::new(&servers, "").within(within).finish();
+    // With two permits there is no deadlock, because the inner run can acquire the second permit.
+    let wrapper = r#""$@" run --permits 2 d -- "$@" run --permits 2 d -- echo ran"#;
+    let ended = CommandLine::new(&servers, "").wrapped_in(wrapper).finish();
     assert_eq!((ended.out.as_str(), ended.err.as_str()), ("ran\n", ""));
 }
 
-/// For seconds, as nobody wonders before.
+/// `redlock` names the holder only after waiting for 5 s, because a shorter wait needs no explanation.
 #[test]
-fn a_run_that_waits_for_long_says_once_who_holds_the_lock_unless_it_is_quiet() {
+fn long_wait_names_the_holder_once_unless_quiet() {
     let servers = Server::start_some(3);
     let mut holder =
         CommandLine::new(&servers, "run --note release-7 x").script("echo up >up; sleep 60").start();
@@ -232,16 +238,20 @@ fn a_run_that_waits_for_long_says_once_who_holds_the_lock_unless_it_is_quiet() {
     };
     let (waiting, quiet) = (run(""), run("--quiet"));
     let (waiting, quiet) = (waiting.finish(), quiet.finish());
-    let said: Vec<&str> = waiting.err.lines().filter(|line| line.contains("waiting: ")).collect();
-    assert!(said.len() == 1 && said[0].starts_with("redlock: waiting: \"x\" is held by "), "{}", waiting.err);
-    assert!(said[0].contains("release-7"), "{}", waiting.err);
+    let messages: Vec<&str> = waiting.err.lines().filter(|line| line.contains("waiting: ")).collect();
+    assert!(
+        messages.len() == 1 && messages[0].starts_with("redlock: waiting: \"x\" is held by "),
+        "{}",
+        waiting.err
+    );
+    assert!(messages[0].contains("release-7"), "{}", waiting.err);
     assert_eq!((quiet.code, quiet.err.as_str()), (75, ""));
 }
 
 #[test]
-fn an_unbounded_wait_lasts_until_the_nodes_report_that_the_lock_is_free() {
+fn waiting_run_starts_when_the_lock_expires_despite_a_long_retry_delay() {
     let servers = Server::start_some(3);
-    servers.iter().for_each(|server| server.command::<()>(&["SET", "x", OTHER]));
+    servers.iter().for_each(|server| server.command::<()>(&["SET", "x", OTHER_TOKEN]));
     let process = CommandLine::new(&servers, "run --verbose --retry-delay 1h x").script("echo ran").start();
     assert!(soon(|| process.err().matches("acquire: refused").count() >= 2), "{}", process.err());
     servers.iter().for_each(|server| server.command::<()>(&["PEXPIRE", "x", "300"]));
@@ -250,7 +260,7 @@ fn an_unbounded_wait_lasts_until_the_nodes_report_that_the_lock_is_free() {
 }
 
 #[test]
-fn without_a_quorum_the_error_names_each_node() {
+fn no_quorum_error_names_each_node() {
     let mut servers = Server::start_some(3);
     servers[1].kill();
     servers[2].kill();
@@ -260,11 +270,11 @@ fn without_a_quorum_the_error_names_each_node() {
         assert!(servers.iter().all(|server| ended.err.contains(&server.address())), "{}", ended.err);
         assert!(ended.err.contains("Connection refused"), "{}", ended.err);
     }
-    assert!(gone(&servers[..1], "x"));
+    assert!(is_released(&servers[..1], "x"));
 }
 
 #[test]
-fn an_unbounded_wait_outlasts_an_outage_and_reports_it() {
+fn waiting_run_survives_an_outage_and_reports_it_once() {
     let mut servers = Server::start_some(3);
     servers[1].kill();
     servers[2].kill();
@@ -278,16 +288,17 @@ fn an_unbounded_wait_outlasts_an_outage_and_reports_it() {
 }
 
 #[test]
-fn servers_that_close_idle_connections_are_well() {
-    // With one such server, a minority would not work.
-    at_once([3, 1], |closing| {
+fn closed_idle_connections_are_not_reported_as_failures() {
+    // Try three such servers and one. If `redlock` took a closed connection for a failure, it would report a
+    // lost quorum in the first case, and a failing minority in the second.
+    in_parallel([3, 1], |closing| {
         let mut servers = Server::start_some_with(closing, &["--timeout", "1"]);
         servers.extend(Server::start_some(3 - closing));
         let script = "while [ ! -e go ]; do sleep 0.1; done";
         let mut process = CommandLine::new(&servers, "run --verbose --ttl 6s x").script(script).start();
         let closed = || process.err().matches("extend: indeterminate: connection failed").count();
         assert!(soon(|| closed() >= 2 * closing), "{}", process.err());
-        // Until the server has closed the connection for the release, too.
+        // Wait until the server has closed the connection again, so that the release also has to reconnect.
         assert!(soon(|| servers[0].clients().is_empty()), "{}", process.err());
         fs::write(process.path("go"), "").unwrap();
         let ended = process.wait();
@@ -301,7 +312,7 @@ fn servers_that_close_idle_connections_are_well() {
 }
 
 #[test]
-fn nodes_that_refuse_writes_are_reported_once_and_once_more_when_they_accept_them() {
+fn nodes_that_refuse_writes_are_reported_once_and_again_on_recovery() {
     let primary = ReservedPort::new();
     let port = primary.number().to_string();
     let cases = [
@@ -313,38 +324,39 @@ fn nodes_that_refuse_writes_are_reported_once_and_once_more_when_they_accept_the
         ),
         ("READONLY", ["REPLICAOF", "127.0.0.1", &port, ""], ["REPLICAOF", "NO", "ONE", ""]),
     ];
-    at_once(cases, |(error, refuse, accept)| {
+    in_parallel(cases, |(error, refuse, accept)| {
         let servers = Server::start_some(3);
-        let tell = |words: [&str; 4]| {
+        let send_to_majority = |words: [&str; 4]| {
             let words = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>();
             servers[1..].iter().for_each(|server| server.command::<()>(&words));
         };
-        tell(refuse);
+        send_to_majority(refuse);
         let mut process = CommandLine::new(&servers, "run x").script("echo ran").start();
         assert!(
             soon(|| process.err().contains("no quorum of servers is available")),
             "{error}: {}",
             process.err()
         );
-        let reported = servers[0].calls("set");
-        assert!(soon(|| servers[0].calls("set") >= reported + 4), "{error}: it does not try again");
+        let attempts_before = servers[0].calls("set");
+        assert!(soon(|| servers[0].calls("set") >= attempts_before + 4), "{error}: redlock did not retry");
         assert!(!process.has_ended() && process.err().lines().count() == 1, "{}", process.err());
         assert!(process.err().contains(error), "{}", process.err());
-        tell(accept);
+        send_to_majority(accept);
         let ended = process.wait();
         assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
-        // One of the two accepts them first, and the lock may be had before the other does: that is reported,
-        // too.
-        let again = "\nredlock: a quorum of servers is available again\n";
+        // One server accepts writes before the other, so `redlock` may also warn about a failing minority.
+        // The test therefore counts these two messages instead of comparing the whole output.
+        let recovery_message = "\nredlock: a quorum of servers is available again\n";
         assert_eq!(ended.err.matches("no quorum of servers is available").count(), 1, "{}", ended.err);
-        assert_eq!(ended.err.matches(again).count(), 1, "{}", ended.err);
+        assert_eq!(ended.err.matches(recovery_message).count(), 1, "{}", ended.err);
     });
 }
 
-/// The same for a node that rejects, and for one that does not reply before the command ends.
+/// The warning is the same whether the server is down, rejects requests, or never replies. `--quiet`
+/// suppresses the warning.
 #[test]
-fn an_unhealthy_minority_is_one_warning_per_run_and_none_when_quiet() {
-    at_once(["killed", "rejects", "silent", "killed while the command runs"], |fault| {
+fn failing_minority_causes_one_warning_per_run() {
+    in_parallel(["killed", "rejects", "silent", "killed while the command runs"], |fault| {
         let mut servers = Server::start_some(3);
         let name = servers[1].address();
         match fault {
@@ -353,7 +365,7 @@ fn an_unhealthy_minority_is_one_warning_per_run_and_none_when_quiet() {
             "silent" => servers[1].pause(),
             _ => {}
         }
-        // Long enough for an extension.
+        // The script sleeps long enough for `redlock` to extend the lock at least once.
         let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; sleep 4; exit 5";
         let start = |(options, name)| {
             let line = CommandLine::new(&servers, &format!("run --ttl 6s {options} {name}"));
@@ -388,7 +400,7 @@ fn an_unhealthy_minority_is_one_warning_per_run_and_none_when_quiet() {
 }
 
 #[test]
-fn a_silent_minority_is_reported_although_the_command_ends_at_once() {
+fn unresponsive_minority_is_reported_even_if_the_command_exits_at_once() {
     let servers = Server::start_some(3);
     servers[1].pause();
     let ended = CommandLine::new(&servers, "run x").script("exit 5").finish();
@@ -400,14 +412,16 @@ fn a_silent_minority_is_reported_although_the_command_ends_at_once() {
 }
 
 #[test]
-fn a_wrong_password_is_rejected_at_once_and_no_password_is_ever_printed() {
+fn wrong_password_fails_at_once_and_passwords_are_never_printed() {
     let servers = [(); 3].map(|()| Server::start_with_password("open-sesame"));
     let nodes = |password: &str| {
         let urls = servers.iter().map(|server| format!("redis://:{password}@{}", server.address()));
         urls.collect::<Vec<_>>().join(",")
     };
     let line = |password| {
-        CommandLine::bare("run --verbose x").variable("REDLOCK_NODES", &nodes(password)).script("echo ran")
+        CommandLine::without_nodes("run --verbose x")
+            .variable("REDLOCK_NODES", &nodes(password))
+            .script("echo ran")
     };
     let ended = line("wrong-guess").finish();
     assert_eq!((ended.code, ended.out.as_str()), (78, ""), "{}", ended.err);
@@ -418,19 +432,19 @@ fn a_wrong_password_is_rejected_at_once_and_no_password_is_ever_printed() {
 }
 
 #[test]
-fn a_command_that_cannot_run_leaves_no_lock() {
+fn lock_is_released_if_the_command_cannot_start() {
     let servers = Server::start_some(3);
     for (command, code) in [("./missing", 127), ("./plain", 126)] {
-        let line = CommandLine::new(&servers, "run x").within("echo data >plain; \"$@\" -- $COMMAND");
+        let line = CommandLine::new(&servers, "run x").wrapped_in("echo data >plain; \"$@\" -- $COMMAND");
         let ended = line.variable("COMMAND", command).finish();
         assert_eq!(ended.code, code, "{}", ended.err);
         assert!(ended.err.contains(&format!("cannot run {command}: ")), "{}", ended.err);
-        assert!(gone(&servers, "x"));
+        assert!(is_released(&servers, "x"));
     }
 }
 
 #[test]
-fn names_that_are_too_long_for_the_environment_are_left_out_with_a_warning() {
+fn oversized_resources_variable_is_omitted_with_a_warning() {
     let servers = Server::start_some(3);
     let names = (0..7_000).map(|number| format!("a-name-that-is-a-little-longer-{number}"));
     let line = CommandLine::new(&servers, "run").variable("REDLOCK_RESOURCES", "inherited").arguments(names);
@@ -440,17 +454,17 @@ fn names_that_are_too_long_for_the_environment_are_left_out_with_a_warning() {
 }
 
 #[test]
-fn a_command_runs_no_longer_than_at_most() {
+fn at_most_stops_the_command_with_exit_code_124() {
     let servers = Server::start_some(3);
     let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms x").script("sleep 20").finish();
     assert_eq!(ended.code, 124, "{}", ended.err);
     assert!(ended.err.contains("the --at-most time limit was reached"), "{}", ended.err);
     assert!((500..10_000).contains(&ended.took.as_millis()), "{:?}", ended.took);
-    assert!(gone(&servers, "x"));
+    assert!(is_released(&servers, "x"));
 }
 
 #[test]
-fn after_at_most_the_command_has_as_long_to_end_as_kill_after_says() {
+fn command_gets_the_full_kill_after_time_when_at_most_expires() {
     let servers = Server::start_some(3);
     let script = "trap 'while [ ! -e go ]; do sleep 0.1; done; echo stored >state; exit 1' TERM; echo up >up; \
                   while :; do sleep 0.1; done";
@@ -463,23 +477,24 @@ fn after_at_most_the_command_has_as_long_to_end_as_kill_after_says() {
     let ended = process.wait();
     assert_eq!((ended.code, process.read("state").as_str()), (124, "stored\n"), "{}", ended.err);
     assert_eq!(ended.err.matches("--at-most").count(), 1, "{}", ended.err);
-    assert!(gone(&servers, "x"));
+    assert!(is_released(&servers, "x"));
 }
 
-/// As on a host where the jobs of cron pile up.
+/// A host can reach its process limit when cron jobs pile up. Whichever process or thread fails to start,
+/// `redlock` must print a single line, exit with 71 and leave no lock behind.
 #[test]
-fn a_limit_of_processes_is_one_line_and_leaves_no_lock_in_own_pid_namespace() {
+fn process_limit_causes_a_clean_failure_in_own_pid_namespace() {
     let servers = Server::start_some(3);
-    at_once(1..=12, |limit| {
+    in_parallel(1..=12, |limit| {
         let user = 23_400 + limit;
-        let within = format!(
+        let wrapper = format!(
             "chmod 777 .; exec unshare --pid --fork --kill-child --mount-proc \
              setpriv --reuid {user} --clear-groups prlimit --nproc={limit} \"$@\""
         );
-        let line = CommandLine::new(&servers, &format!("run x{limit}")).within(&within);
+        let line = CommandLine::new(&servers, &format!("run x{limit}")).wrapped_in(&wrapper);
         let ended = line.script("true").finish();
         let lines = ended.err.lines().count();
         assert!((ended.code, lines) == (0, 0) || (ended.code, lines) == (71, 1), "{limit}: {ended:?}");
-        assert!(soon(|| gone(&servers, &format!("x{limit}"))), "{limit}: {ended:?}");
+        assert!(soon(|| is_released(&servers, &format!("x{limit}"))), "{limit}: {ended:?}");
     });
 }

@@ -1,4 +1,6 @@
-//! `redlock run` with one of several locks, permits, and readers.
+//! Tests the options of `redlock run` that let several commands run at once: `--any` (any one of several
+//! names), `--permits` (a semaphore) and `--shared` (the readers of a read-write lock). The tests keep as
+//! many commands running as the option allows, and check that a further command is refused.
 
 use std::{collections::BTreeSet, fs};
 
@@ -6,16 +8,18 @@ use redlock_tests::server::Server;
 
 use crate::cli::process::{CommandLine, Process, soon};
 
-/// Runs until the file `go` is there, and writes which lock it has.
-const HOLD: &str = "echo $REDLOCK_RESOURCES >name; while [ ! -e go ]; do sleep 0.1; done";
+/// A script that writes the name of its lock to the file `name`, and runs until the file `go` appears.
+const HOLD_SCRIPT: &str = "echo $REDLOCK_RESOURCES >name; while [ ! -e go ]; do sleep 0.1; done";
 
-fn held(servers: &[Server], arguments: &str) -> (Process, String) {
-    let mut process = CommandLine::new(servers, arguments).script(HOLD).start();
+/// Starts a command that holds a lock, and returns `redlock` and the name of the lock that it acquired.
+fn start_holder(servers: &[Server], arguments: &str) -> (Process, String) {
+    let mut process = CommandLine::new(servers, arguments).script(HOLD_SCRIPT).start();
     let name = process.wait_for("name");
     (process, name)
 }
 
-fn end(processes: Vec<(Process, String)>) {
+/// Tells the commands to exit, and asserts that each run succeeds.
+fn finish_holders(processes: Vec<(Process, String)>) {
     for (process, name) in processes {
         fs::write(process.path("go"), "").unwrap();
         assert_eq!(process.finish().code, 0, "{name}");
@@ -23,23 +27,23 @@ fn end(processes: Vec<(Process, String)>) {
 }
 
 #[test]
-fn each_command_gets_another_one_of_the_names_and_is_told_which() {
+fn any_gives_each_command_a_different_name() {
     let servers = Server::start_some(3);
     let line = "run --any gpu:0 gpu:1 gpu:2";
-    let running = [(); 3].map(|()| held(&servers, line));
+    let running = [(); 3].map(|()| start_holder(&servers, line));
     let names: BTreeSet<&str> = running.iter().map(|(_, name)| &**name).collect();
     assert_eq!(names, ["gpu:0", "gpu:1", "gpu:2"].into());
     let refused = CommandLine::new(&servers, &format!("{line} --no-wait")).script("true").finish();
     assert_eq!(refused.code, 75, "{}", refused.err);
     assert!(refused.err.contains("\"gpu:0\", \"gpu:1\", \"gpu:2\" are held"), "{}", refused.err);
-    end(running.into());
+    finish_holders(running.into());
 }
 
 #[test]
-fn no_more_commands_run_than_there_are_permits() {
+fn permits_limit_the_number_of_concurrent_commands() {
     let servers = Server::start_some(3);
     let line = "run --permits 2 exports";
-    let running = [(); 2].map(|()| held(&servers, line));
+    let running = [(); 2].map(|()| start_holder(&servers, line));
     let names: BTreeSet<&str> = running.iter().map(|(_, name)| &**name).collect();
     assert_eq!(names, ["exports:permit:1", "exports:permit:2"].into());
     let waiting = CommandLine::new(&servers, line).script("echo $REDLOCK_RESOURCES").start();
@@ -51,27 +55,27 @@ fn no_more_commands_run_than_there_are_permits() {
         assert_eq!(status.code, code, "{}", status.out);
         assert_eq!(status.out.matches("\": free").count(), free, "{}", status.out);
     }
-    end(running.into());
+    finish_holders(running.into());
     let ended = waiting.finish();
     assert!(ended.code == 0 && ended.out.starts_with("exports:permit:"), "{ended:?}");
 }
 
 #[test]
-fn commands_that_share_a_lock_run_together_and_exclude_others() {
+fn shared_commands_run_together_and_exclude_writers() {
     let servers = Server::start_some(3);
-    let running = [(); 2].map(|()| held(&servers, "run --shared index"));
+    let running = [(); 2].map(|()| start_holder(&servers, "run --shared index"));
     for line in ["run --no-wait index", "run --no-wait --fenced index"] {
         let refused = CommandLine::new(&servers, line).script("true").finish();
         assert_eq!(refused.code, 75, "{}", refused.err);
     }
     let status = CommandLine::new(&servers, "status index").finish();
     assert!(status.code == 75 && status.out.contains("held by readers"), "{}", status.out);
-    end(running.into());
+    finish_holders(running.into());
     assert!(soon(|| servers.iter().all(|server| server.get("index").is_none())));
 }
 
 #[test]
-fn options_that_contradict_each_other_are_refused() {
+fn invalid_sharing_options_are_usage_errors() {
     for (line, part) in [
         ("run --permits 2 a b", "--permits takes only one name, but \"b\" was also given"),
         ("run --permits 0 a", "0 is not in 1..=10000"),
@@ -79,7 +83,7 @@ fn options_that_contradict_each_other_are_refused() {
         ("run --shared --fenced a", "cannot be used with"),
         ("run --shared --any a b", "cannot be used with"),
     ] {
-        let ended = CommandLine::bare(line).script("true").finish();
+        let ended = CommandLine::without_nodes(line).script("true").finish();
         assert!(ended.code == 64 && ended.err.contains(part), "{line}: {}", ended.err);
     }
 }

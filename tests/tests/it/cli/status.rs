@@ -1,4 +1,6 @@
-//! `redlock status`.
+//! Tests `redlock status`, which reports the health of each server and the holder of each resource. The tests
+//! set keys and change the configuration on real servers, and then check the text or JSON report and the exit
+//! code.
 
 use std::fs;
 
@@ -10,37 +12,39 @@ use serde_json::Value;
 
 use crate::cli::process::{CommandLine, Ended, soon};
 
-const A: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
-const B: &str = "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb";
+const TOKEN_A: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
+const TOKEN_B: &str = "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb";
 
-/// With more time for each node than the default, for a busy machine.
+/// Runs `redlock status` with a longer timeout than the default, so that a busy machine does not make the
+/// servers look unreachable.
 fn status(servers: &[Server], resources: &str) -> Ended {
-    status_within("20s", servers, resources)
+    status_with_timeout("20s", servers, resources)
 }
 
-fn status_within(timeout: &str, servers: &[Server], resources: &str) -> Ended {
+fn status_with_timeout(timeout: &str, servers: &[Server], resources: &str) -> Ended {
     CommandLine::new(servers, &format!("status --timeout {timeout} {resources}")).finish()
 }
 
-/// For an hour: the first test to need the program builds it.
+/// Sets the key `x` on `server` as if the client with the lock token `token` held it. The TTL is an hour,
+/// because the first test that runs `redlock` may have to compile it before the key is read.
 fn hold(server: &Server, token: &str) {
     server.command::<()>(&["SET", "x", token, "PX", "3600000"]);
 }
 
 #[test]
-fn the_holder_is_reported_for_each_node_and_for_the_majority() {
+fn holder_is_reported_for_each_node_and_for_the_majority() {
     let mut servers = Server::start_some(3);
     let ended = status(&servers, "x");
     assert_eq!(ended.code, 0, "{ended:?}");
     assert!(ended.out.contains("\"x\": free\n"), "{}", ended.out);
 
-    hold(&servers[0], A);
-    hold(&servers[1], B);
+    hold(&servers[0], TOKEN_A);
+    hold(&servers[1], TOKEN_B);
     let ended = status(&servers, "x");
     assert_eq!(ended.code, 1, "{ended:?}");
     assert!(ended.out.contains("\"x\": undecided: 3 of 3 nodes answered"), "{}", ended.out);
 
-    hold(&servers[1], A);
+    hold(&servers[1], TOKEN_A);
     let ended = status(&servers, "x y");
     assert_eq!(ended.code, 75, "{ended:?}");
     assert!(ended.out.contains("\"x\": held by aaaaaaaa... on 2 of 3 nodes\n"), "{}", ended.out);
@@ -48,24 +52,24 @@ fn the_holder_is_reported_for_each_node_and_for_the_majority() {
     assert!(ended.out.contains(&format!("  {}: held by aaaaaaaa... for another ", servers[0].address())));
     assert!(ended.out.contains(&format!("  {}: free\n", servers[2].address())));
     assert!(ended.out.contains("it may have changed"), "{}", ended.out);
-    assert!(!ended.out.contains(&A[..9]), "{}", ended.out);
+    assert!(!ended.out.contains(&TOKEN_A[..9]), "{}", ended.out);
 
     servers[2].kill();
     let ended = status(&servers, "x");
     assert_eq!(ended.code, 75, "{ended:?}");
     assert!(ended.out.contains(&format!("  {}: indeterminate: ", servers[2].address())), "{}", ended.out);
     servers[1].pause();
-    let ended = status_within("300ms", &servers, "x");
+    let ended = status_with_timeout("300ms", &servers, "x");
     assert_eq!(ended.code, 69, "{ended:?}");
     assert!(ended.out.contains("no quorum: 1 of 3 nodes answered"), "{}", ended.out);
     assert!(ended.out.contains("no answer within 300 ms"), "{}", ended.out);
 }
 
 #[test]
-fn each_key_is_reported_by_itself_although_one_has_another_type() {
+fn key_of_the_wrong_type_does_not_hide_other_resources() {
     let servers = Server::start_some(3);
     for server in &servers {
-        hold(server, A);
+        hold(server, TOKEN_A);
         server.command::<()>(&["LPUSH", "list", "item"]);
     }
     let ended = status(&servers, "x list y");
@@ -75,41 +79,42 @@ fn each_key_is_reported_by_itself_although_one_has_another_type() {
     }
 }
 
-/// As twemproxy does, which finds the server of a request by its first key.
+/// The fake server imitates twemproxy, which routes each request by its first key, and closes the connection
+/// if a script has no keys.
 #[test]
-fn resources_are_reported_through_a_proxy_that_closes_at_a_request_without_a_key() {
+fn status_works_through_a_proxy_that_rejects_keyless_scripts() {
     let proxy = Fake::start(|command: &Command| match &*command.words[0] {
         "EVAL" if command.words[2] == "0" => Reply::Close,
-        "EVAL" if command.is_request() && command.words[3] == "x" => {
+        "EVAL" if command.is_lock_request() && command.words[3] == "x" => {
             Reply::say("*1\r\n*3\r\n$-1\r\n:-2\r\n$-1")
         }
         _ => Reply::usual(command),
     });
-    let ended = CommandLine::bare("status x").variable("REDLOCK_NODES", &proxy.url()).finish();
+    let ended = CommandLine::without_nodes("status x").variable("REDLOCK_NODES", &proxy.url()).finish();
     assert_eq!(ended.code, 0, "{ended:?}");
     assert!(ended.out.contains("\"x\": free\n"), "{}", ended.out);
 }
 
 #[test]
-fn nodes_that_reject_are_reported_without_the_password() {
+fn authentication_failure_is_reported_without_the_password() {
     let servers = [(); 3].map(|()| Server::start_with_password("open-sesame"));
     let urls: Vec<String> =
         servers.iter().map(|server| format!("redis://:wrong-guess@{}", server.address())).collect();
-    let ended = CommandLine::bare("status x").variable("REDLOCK_NODES", &urls.join(" ")).finish();
+    let ended = CommandLine::without_nodes("status x").variable("REDLOCK_NODES", &urls.join(" ")).finish();
     assert_eq!(ended.code, 78, "{ended:?}");
     assert!(ended.out.contains("rejected"), "{}", ended.out);
     assert!(!ended.out.contains("guess") && !ended.err.contains("guess"), "{ended:?}");
 }
 
-/// What `status` prints of the nodes alone.
-fn of_nodes(servers: &[Server], options: &str) -> Ended {
-    status_within("20s", servers, options)
+/// Runs `redlock status` with `options`, for tests that check the report on the servers rather than on locks.
+fn node_status(servers: &[Server], options: &str) -> Ended {
+    status_with_timeout("20s", servers, options)
 }
 
 #[test]
-fn each_node_has_a_line_of_what_it_is_and_its_warnings() {
+fn each_node_is_listed_with_its_details_and_warnings() {
     let mut servers = Server::start_some_with(3, &["--appendonly", "yes"]);
-    let ended = of_nodes(&servers, "--strict");
+    let ended = node_status(&servers, "--strict");
     assert_eq!(ended.code, 0, "{ended:?}");
     let line = ended.out.lines().next().unwrap();
     assert!(line.starts_with(&format!("{}: ", servers[0].address())), "{line}");
@@ -121,43 +126,43 @@ fn each_node_has_a_line_of_what_it_is_and_its_warnings() {
         servers[1].command::<()>(&["CONFIG", "SET", name, value]);
     }
     let warning = "  warning: the server's eviction policy volatile-lru can evict locks";
-    let ended = of_nodes(&servers, "--strict");
+    let ended = node_status(&servers, "--strict");
     assert_eq!((ended.code, ended.out.matches(warning).count()), (2, 1), "{ended:?}");
-    assert_eq!(of_nodes(&servers, "").code, 0, "a warning is no failure by itself");
+    assert_eq!(node_status(&servers, "").code, 0, "a warning must not change the exit code without --strict");
 
     servers[2].kill();
-    let ended = of_nodes(&servers, "--strict x");
+    let ended = node_status(&servers, "--strict x");
     assert_eq!(ended.code, 2, "{ended:?}");
     assert!(ended.out.contains(&format!("{}: no vote: indeterminate: ", servers[2].address())), "{ended:?}");
     servers[1].kill();
-    assert_eq!(of_nodes(&servers, "").code, 69);
+    assert_eq!(node_status(&servers, "").code, 69);
 }
 
 #[test]
-fn a_node_that_refuses_writes_has_no_vote() {
+fn node_that_refuses_writes_has_no_vote() {
     let servers = Server::start_some_with(3, &["--appendonly", "yes"]);
     servers[1].command::<()>(&["CONFIG", "SET", "maxmemory", "1"]);
     let no_vote = format!("{}: ", servers[1].address());
     for resources in ["", "x"] {
-        let ended = of_nodes(&servers, &format!("--strict {resources}"));
+        let ended = node_status(&servers, &format!("--strict {resources}"));
         let line = ended.out.lines().find(|line| line.starts_with(&no_vote)).unwrap_or_default();
         assert!(ended.code == 2 && line.contains("no vote: transient: OOM "), "{ended:?}");
     }
     servers[1].command::<()>(&["CONFIG", "SET", "maxmemory", "0"]);
-    let ended = of_nodes(&servers, "--strict");
+    let ended = node_status(&servers, "--strict");
     assert_eq!((ended.code, ended.out.matches(", votes, ").count()), (0, 3), "{ended:?}");
-    let left = |server: &Server| server.command::<u64>(&["DBSIZE"]);
-    assert_eq!(servers.iter().map(left).sum::<u64>(), 0);
+    let key_count = |server: &Server| server.command::<u64>(&["DBSIZE"]);
+    assert_eq!(servers.iter().map(key_count).sum::<u64>(), 0);
 }
 
 #[test]
-fn trial_write_warns_if_it_is_not_permitted_and_works_with_a_permitted_name() {
+fn write_probe_warns_unless_the_user_may_write_the_resource() {
     let server = Server::start_with(&["--appendonly", "yes"]);
     let user = "ACL SETUSER locker on >secret ~locks:* ~{locks:* +eval +get +set +del +pexpire +pttl +info";
     server.command::<()>(&user.split(' ').collect::<Vec<_>>());
     let status = |resource: &str| {
         let url = format!("redis://locker:secret@{}", server.address());
-        CommandLine::bare(&format!("status --strict --timeout 20s --node {url} {resource}")).finish()
+        CommandLine::without_nodes(&format!("status --strict --timeout 20s --node {url} {resource}")).finish()
     };
     let ended = status("");
     assert!(
@@ -174,23 +179,26 @@ fn trial_write_warns_if_it_is_not_permitted_and_works_with_a_permitted_name() {
 
 #[test]
 fn append_only_warning_points_to_the_procedure_that_keeps_the_data() {
-    let ended = of_nodes(&[Server::start()], "");
+    let ended = node_status(&[Server::start()], "");
     assert!(ended.out.contains("\"A server that has data\" in docs/servers.md"), "{ended:?}");
     assert!(include_str!("../../../../docs/servers.md").contains("# A server that has data\n"));
 }
 
 #[test]
-fn a_node_within_its_guard_votes_later() {
+fn restart_guard_shows_when_a_new_server_will_vote() {
     let servers = Server::start_some(3);
-    let ended = of_nodes(&servers, "--max-ttl 1h");
+    let ended = node_status(&servers, "--max-ttl 1h");
     assert_eq!((ended.code, ended.out.matches(", votes in ").count()), (69, 3), "{ended:?}");
-    assert!(!ended.out.contains("warning"), "with a guard they need nothing on disk: {ended:?}");
-    let ended = of_nodes(&servers, "");
+    assert!(
+        !ended.out.contains("warning"),
+        "with the restart guard, servers need no append-only file: {ended:?}"
+    );
+    let ended = node_status(&servers, "");
     assert_eq!((ended.code, ended.out.matches("no append-only file").count()), (0, 6), "{ended:?}");
 }
 
 #[test]
-fn a_job_does_not_run_on_nodes_within_their_guard() {
+fn restart_guard_prevents_a_run_on_newly_started_servers() {
     let servers = Server::start_some(3);
     let line = "run --no-wait --ttl 10s --max-ttl 1h x";
     let ended = CommandLine::new(&servers, line).script("true").finish();
@@ -199,12 +207,12 @@ fn a_job_does_not_run_on_nodes_within_their_guard() {
 }
 
 #[test]
-fn the_same_facts_are_one_json_object() {
-    let (servers, nobody) = (Server::start_some(2), ReservedPort::new());
-    servers.iter().for_each(|server| hold(server, A));
-    let nodes = [servers[0].address(), servers[1].address(), format!("127.0.0.1:{}", nobody.number())];
+fn json_report_describes_nodes_and_resources() {
+    let (servers, unused_port) = (Server::start_some(2), ReservedPort::new());
+    servers.iter().for_each(|server| hold(server, TOKEN_A));
+    let nodes = [servers[0].address(), servers[1].address(), format!("127.0.0.1:{}", unused_port.number())];
     let line = "status --json --max-ttl 1h x";
-    let ended = CommandLine::bare(line).variable("REDLOCK_NODES", &nodes.join(" ")).finish();
+    let ended = CommandLine::without_nodes(line).variable("REDLOCK_NODES", &nodes.join(" ")).finish();
     let json: Value = serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"));
     assert_eq!((&json["exit_code"], ended.code), (&Value::from(75), 75), "{ended:?}");
     assert_eq!((&json["quorum"], &json["voting"]), (&Value::from(2), &Value::from(0)));
@@ -223,14 +231,16 @@ fn the_same_facts_are_one_json_object() {
 }
 
 #[test]
-fn a_user_without_info_is_a_warning_and_with_a_guard_a_rejection() {
+fn missing_info_permission_warns_and_is_an_error_with_the_restart_guard() {
     let servers = Server::start_some(3);
     let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~*", "+eval", "+get", "+pttl"];
     servers.iter().for_each(|server| server.command::<()>(&user));
     let urls: Vec<_> =
         servers.iter().map(|server| format!("redis://locker:secret@{}", server.address())).collect();
     let status = |options: &str| {
-        CommandLine::bare(&format!("status {options}")).variable("REDLOCK_NODES", &urls.join(" ")).finish()
+        CommandLine::without_nodes(&format!("status {options}"))
+            .variable("REDLOCK_NODES", &urls.join(" "))
+            .finish()
     };
     let ended = status("x");
     let warning = "warning: cannot determine the server's role; grant +info to the Redis user";
@@ -241,7 +251,7 @@ fn a_user_without_info_is_a_warning_and_with_a_guard_a_rejection() {
 }
 
 #[test]
-fn a_note_is_shown_to_whoever_looks_and_to_whoever_is_refused_and_ends_with_the_lock() {
+fn note_appears_in_status_and_conflict_errors_until_release() {
     let servers = Server::start_some(3);
     let script = "echo on >started; while [ ! -e go ]; do sleep 0.1; done";
     let line = CommandLine::new(&servers, "run x --note").arguments(["nightly\treport"]);
@@ -268,17 +278,17 @@ fn a_note_is_shown_to_whoever_looks_and_to_whoever_is_refused_and_ends_with_the_
         assert_eq!((ended.code, ended.err.contains(&shown)), (75, is_shown), "{ended:?}");
     }
 
-    // Who may not read notes sees the rest.
+    // A Redis user who may not read the note's key still gets the rest of the report.
     let user =
         ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~x", "+eval", "+get", "+pttl", "+info"];
     servers.iter().for_each(|server| server.command::<()>(&user));
     let urls: Vec<_> =
         servers.iter().map(|server| format!("redis://locker:secret@{}", server.address())).collect();
-    let ended = CommandLine::bare("status x").variable("REDLOCK_NODES", &urls.join(" ")).finish();
+    let ended = CommandLine::without_nodes("status x").variable("REDLOCK_NODES", &urls.join(" ")).finish();
     assert!(ended.code == 75 && ended.out.contains("... on 3 of 3 nodes\n"), "{ended:?}");
 
     fs::write(holder.path("go"), "").unwrap();
     assert_eq!(holder.finish().code, 0);
-    let left = |server: &Server| server.command::<u64>(&["DBSIZE"]);
-    assert_eq!(servers.iter().map(left).sum::<u64>(), 0);
+    let key_count = |server: &Server| server.command::<u64>(&["DBSIZE"]);
+    assert_eq!(servers.iter().map(key_count).sum::<u64>(), 0);
 }

@@ -1,4 +1,7 @@
-//! A node in memory behind a backend that does one thing wrong.
+//! A backend with one deliberate defect, for testing that the conformance suite detects the defect.
+//! `Defective` wraps an in-memory node and converts every request to an `AnyRequest`, so that one function
+//! can tamper with requests of any type. A `Fault` describes the tampering, and a `Verb` selects the requests
+//! that it affects. All other requests reach the node unchanged.
 
 use std::{
     collections::VecDeque,
@@ -16,21 +19,26 @@ use redlock_core::{
 };
 use redlock_tests::{harness::Harness, sim_runtime::SimRuntime};
 
-/// What goes wrong.
+/// The way in which a `Defective` backend misbehaves.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Wrong {
-    /// Something happens before the request, or to it.
-    First(fn(&Defective, &mut Ask)),
-    /// This is the reply, and no request is sent, unless it is `None`.
-    Instead(fn(&Defective, &mut Ask) -> Option<Answer>),
-    /// As `Instead`, for what takes time.
-    Slowly(fn(Defective, Ask) -> BoxFuture<'static, Answer>),
-    /// The request is sent by the call, before its future is polled.
-    Unpolled,
+pub(super) enum Fault {
+    /// Calls the function, which may change the request or the node's keys, and then sends the request.
+    Before(fn(&Defective, &mut AnyRequest)),
+    /// Returns the function's reply instead of sending the request. If the function returns `None`, the
+    /// request is sent as usual.
+    Instead(fn(&Defective, &mut AnyRequest) -> Option<Answer>),
+    /// Returns the reply of an async function instead of sending the request. This variant is for faults that
+    /// need to sleep, yield or wait for the node.
+    InsteadAsync(fn(Defective, AnyRequest) -> BoxFuture<'static, Answer>),
+    /// Sends the request as soon as the backend's method is called, even if the future is never polled.
+    SentBeforePoll,
+    /// Replaces the result of `LockBackend::server`.
     Server(fn(&Defective) -> Option<Arc<ServerInfo>>),
+    /// Replaces the result of `LockBackend::uptime`.
     Uptime(fn(&Defective) -> Result<Duration, BackendError>),
 }
 
+/// The type of a request. `Any` is only used in defects, where it selects requests of every type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
     Any,
@@ -47,61 +55,79 @@ pub(super) enum Verb {
     Watch,
 }
 
-/// Any request.
+/// A request of any type. Fields that do not apply to the request's `verb` hold placeholder values.
 #[derive(Clone, Debug)]
-pub(super) struct Ask {
+pub(super) struct AnyRequest {
     pub(super) verb: Verb,
     pub(super) names: Resources,
-    /// The value that the keys have to hold, or are to.
+    /// The lock token that the request stores in the keys or expects to find there.
     pub(super) token: Token,
-    /// The value that a replacement stores.
-    pub(super) new: Token,
-    /// Zero is none.
+    /// The lock token that a `Replace` request stores in place of `token`.
+    pub(super) new_token: Token,
+    /// The TTL for the keys, or zero if the request has no TTL.
     pub(super) ttl: Duration,
     pub(super) timeout: Duration,
     pub(super) shared: bool,
-    /// The proposal, or the fencing token.
+    /// The proposed fencing token of an `AcquireFenced` request, or the fencing token of a `Raise` request.
     pub(super) number: u64,
     pub(super) counter_ttl: Option<Duration>,
     pub(super) note: Option<String>,
-    pub(super) notes: bool,
+    /// Whether an `Inspect` request also reads the notes that are stored next to the keys.
+    pub(super) include_notes: bool,
 }
 
-impl Ask {
-    /// The same with another verb.
-    pub(super) fn with(&self, verb: Verb) -> Self {
+impl AnyRequest {
+    /// Returns a copy of this request with its type changed to `verb`.
+    pub(super) fn with_verb(&self, verb: Verb) -> Self {
         Self { verb, ..self.clone() }
     }
 }
 
 pub(super) type Answer = Result<Reply, BackendError>;
 
+/// A node's reply to a request of any type.
 #[derive(Clone, Debug)]
 pub(super) enum Reply {
+    /// The request succeeded: for example, the node granted an acquire or removed the keys.
     Yes,
+    /// The node refused the request, or the lock token did not hold the keys to release.
     No,
+    /// The node granted an `AcquireFenced` or `Raise` request, and its fencing counter has this value.
     Counter(NonZeroU64),
+    /// The state of each key, in reply to an `Inspect` request.
     Keys(Vec<KeyState>),
 }
 
+/// A backend that applies `fault` to requests of type `verb`, and otherwise behaves like `node`.
 #[derive(Clone, Debug)]
 pub(super) struct Defective {
     verb: Verb,
-    wrong: Wrong,
+    fault: Fault,
+    /// Whether `second` created this instance. Some defects only affect the second instance.
     pub(super) is_second: bool,
     pub(super) runtime: SimRuntime,
     pub(super) node: MemoryBackend,
+    /// Scratch storage for defects that keep state between requests. All instances share it.
     pub(super) memory: Arc<Mutex<VecDeque<String>>>,
-    pub(super) turn: Arc<tokio::sync::Mutex<()>>,
+    /// A mutex for the defect that notifies only one of several watches: the watch that holds this mutex.
+    pub(super) only_watch: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Defective {
-    pub(super) fn new(harness: &Harness, verb: Verb, wrong: Wrong) -> Self {
+    pub(super) fn new(harness: &Harness, verb: Verb, fault: Fault) -> Self {
         let (runtime, node) = (harness.runtime.clone(), harness.nodes[0].clone());
-        Self { verb, wrong, is_second: false, runtime, node, memory: Arc::default(), turn: Arc::default() }
+        Self {
+            verb,
+            fault,
+            is_second: false,
+            runtime,
+            node,
+            memory: Arc::default(),
+            only_watch: Arc::default(),
+        }
     }
 
-    /// Another instance for the same node.
+    /// Returns a second backend for the same node, which the suite uses to act as another client.
     pub(super) fn second(&self) -> Self {
         Self { is_second: true, ..self.clone() }
     }
@@ -114,33 +140,40 @@ impl Defective {
         self.memory().iter().any(|other| other == text)
     }
 
-    /// Those of the names whose keys hold the token.
-    pub(super) fn own(&self, ask: &Ask) -> Resources {
-        ask.names.iter().filter(|name| self.node.get(name).as_deref() == Some(ask.token.as_str())).collect()
+    /// Returns the request's resources whose keys hold the request's lock token.
+    pub(super) fn held_keys(&self, request: &AnyRequest) -> Resources {
+        request
+            .names
+            .iter()
+            .filter(|name| self.node.get(name).as_deref() == Some(request.token.as_str()))
+            .collect()
     }
 
-    pub(super) fn has_all(&self, ask: &Ask) -> bool {
-        self.own(ask) == ask.names
+    /// Returns whether every key in the request holds the request's lock token.
+    pub(super) fn holds_all(&self, request: &AnyRequest) -> bool {
+        self.held_keys(request) == request.names
     }
 
-    pub(super) fn free(&self, ask: &Ask) -> Resources {
-        ask.names.iter().filter(|name| self.node.get(name).is_none()).collect()
+    /// Returns the request's resources that have no key on the node.
+    pub(super) fn free_keys(&self, request: &AnyRequest) -> Resources {
+        request.names.iter().filter(|name| self.node.get(name).is_none()).collect()
     }
 
-    pub(super) fn is_free(&self, ask: &Ask) -> bool {
-        self.free(ask) == ask.names
+    pub(super) fn all_free(&self, request: &AnyRequest) -> bool {
+        self.free_keys(request) == request.names
     }
 
-    /// Whether another token is at one of the keys.
-    pub(super) fn is_taken(&self, ask: &Ask) -> bool {
-        self.own(ask).iter().len() + self.free(ask).iter().len() < ask.names.iter().len()
+    /// Returns whether any key in the request holds a different lock token.
+    pub(super) fn is_taken(&self, request: &AnyRequest) -> bool {
+        self.held_keys(request).iter().len() + self.free_keys(request).iter().len()
+            < request.names.iter().len()
     }
 
     pub(super) fn store(&self, names: &Resources, value: &str, ttl: Duration) {
         names.iter().for_each(|name| self.node.set(name, value, ttl));
     }
 
-    /// Sets when the keys expire that are there.
+    /// Sets the TTL of each key in `names` that exists, regardless of which client holds the key.
     pub(super) fn set_ttl(&self, names: &Resources, ttl: Duration) {
         for name in names {
             if let Some(value) = self.node.get(name) {
@@ -153,40 +186,42 @@ impl Defective {
         names.iter().for_each(|name| self.node.remove(name));
     }
 
-    /// The longest TTL that is left.
-    pub(super) fn left(&self, ask: &Ask) -> Duration {
-        ask.names.iter().filter_map(|name| self.node.ttl(name)).max().unwrap_or_default()
+    /// Returns the longest remaining TTL of the request's keys, or zero if none of the keys exists.
+    pub(super) fn remaining_ttl(&self, request: &AnyRequest) -> Duration {
+        request.names.iter().filter_map(|name| self.node.ttl(name)).max().unwrap_or_default()
     }
 
-    /// The highest counter; 0 when there is none.
-    pub(super) fn highest(&self, ask: &Ask) -> u64 {
-        ask.names.iter().filter_map(|name| self.node.counter(name)).max().map_or(0, NonZeroU64::get)
+    /// Returns the highest fencing counter of the request's resources, or 0 if none has a counter.
+    pub(super) fn highest_counter(&self, request: &AnyRequest) -> u64 {
+        request.names.iter().filter_map(|name| self.node.counter(name)).max().map_or(0, NonZeroU64::get)
     }
 
-    /// Sets all counters, as a node does that grants.
-    pub(super) fn count(&self, ask: &Ask, counter: u64) -> Answer {
+    /// Sets the fencing counter of every resource in the request, and returns a grant with that value.
+    pub(super) fn set_counters(&self, request: &AnyRequest, counter: u64) -> Answer {
         let number = NonZeroU64::new(counter).unwrap();
-        ask.names.iter().for_each(|name| self.node.set_counter(name, number));
+        request.names.iter().for_each(|name| self.node.set_counter(name, number));
         Ok(Reply::Counter(number))
     }
 
-    /// The reply of a node that runs.
-    pub(super) fn now(&self, ask: &Ask) -> Answer {
-        self.send(ask).now_or_never().expect("a node in memory replies at once")
+    /// Sends the request to the node and returns the reply without waiting. Panics if the node does not reply
+    /// immediately, for example because the node is paused.
+    pub(super) fn send_now(&self, request: &AnyRequest) -> Answer {
+        self.send(request).now_or_never().expect("a node in memory replies at once")
     }
 
-    /// The reply to a watch that is never told anything.
-    pub(super) async fn never(&self, ask: &Ask) -> Answer {
-        self.runtime.sleep(ask.timeout).await;
-        Err(BackendError::timed_out(ask.timeout))
+    /// Waits for the request's timeout and then fails, like a watch that never receives a notification.
+    pub(super) async fn time_out(&self, request: &AnyRequest) -> Answer {
+        self.runtime.sleep(request.timeout).await;
+        Err(BackendError::timed_out(request.timeout))
     }
 
-    pub(super) async fn send(&self, ask: &Ask) -> Answer {
-        let Ask { names, token, ttl, timeout, shared, counter_ttl, .. } = ask;
+    /// Sends the request to the node without applying the fault.
+    pub(super) async fn send(&self, request: &AnyRequest) -> Answer {
+        let AnyRequest { names, token, ttl, timeout, shared, counter_ttl, .. } = request;
         let (ttl, timeout, shared, counter_ttl) = (*ttl, *timeout, *shared, *counter_ttl);
         let mut acquire = Acquire::new(names, token, ttl, timeout);
         acquire.shared = shared;
-        Ok(match ask.verb {
+        Ok(match request.verb {
             Verb::Any => unreachable!("no request has this verb"),
             Verb::Acquire => self.node.acquire(acquire).await?.into(),
             Verb::Extend => {
@@ -200,7 +235,7 @@ impl Defective {
                 self.node.shorten(shorten).await?.into()
             }
             Verb::Replace => {
-                let mut replace = Replace::new(names, token, &ask.new, ttl, timeout);
+                let mut replace = Replace::new(names, token, &request.new_token, ttl, timeout);
                 replace.shared = shared;
                 self.node.replace(replace).await?.into()
             }
@@ -210,11 +245,11 @@ impl Defective {
                 self.node.release(release).await?.into()
             }
             Verb::AcquireFenced => {
-                let fenced = AcquireFenced::new(acquire, ask.number, counter_ttl);
+                let fenced = AcquireFenced::new(acquire, request.number, counter_ttl);
                 self.node.acquire_fenced(fenced).await?.into()
             }
             Verb::Raise => {
-                let fence = NonZeroU64::new(ask.number).unwrap();
+                let fence = NonZeroU64::new(request.number).unwrap();
                 let mut raise = Raise::new(names, token, fence, counter_ttl, timeout);
                 raise.ttl = Some(ttl).filter(|ttl| !ttl.is_zero());
                 self.node.raise(raise).await?.into()
@@ -224,72 +259,85 @@ impl Defective {
                 Reply::Yes
             }
             Verb::Annotate => {
-                self.node.annotate(Annotate::new(names, token, ask.note.as_deref(), timeout)).await?;
+                self.node.annotate(Annotate::new(names, token, request.note.as_deref(), timeout)).await?;
                 Reply::Yes
             }
             Verb::Inspect => {
                 let mut inspect = Inspect::new(names, timeout);
-                inspect.notes = ask.notes;
+                inspect.notes = request.include_notes;
                 Reply::Keys(self.node.inspect(inspect).await?)
             }
             Verb::Watch => {
-                let request = Watch::new(names, timeout);
-                self.node.watch(if shared { request.sharing() } else { request }).await?;
+                let watch = Watch::new(names, timeout);
+                self.node.watch(if shared { watch.sharing() } else { watch }).await?;
                 Reply::Yes
             }
         })
     }
 
-    async fn answer(self, mut ask: Ask) -> Answer {
-        if self.verb == Verb::Any || self.verb == ask.verb {
-            match self.wrong {
-                Wrong::First(change) => change(&self, &mut ask),
-                Wrong::Instead(reply) => {
-                    if let Some(answer) = reply(&self, &mut ask) {
+    /// Handles a request from the suite, and applies the fault if the request is of the affected type.
+    async fn handle(self, mut request: AnyRequest) -> Answer {
+        if self.verb == Verb::Any || self.verb == request.verb {
+            match self.fault {
+                Fault::Before(change) => change(&self, &mut request),
+                Fault::Instead(reply) => {
+                    if let Some(answer) = reply(&self, &mut request) {
                         return answer;
                     }
                 }
-                Wrong::Slowly(reply) => return reply(self, ask).await,
-                Wrong::Unpolled | Wrong::Server(_) | Wrong::Uptime(_) => {}
+                Fault::InsteadAsync(reply) => return reply(self, request).await,
+                Fault::SentBeforePoll | Fault::Server(_) | Fault::Uptime(_) => {}
             }
         }
-        self.send(&ask).await
+        self.send(&request).await
     }
 
+    /// Returns the future that handles the request. For `Fault::SentBeforePoll`, also polls the future once,
+    /// so that the request takes effect before the caller polls it.
     fn begin<T: From<Reply> + Send + 'static>(
         &self,
-        ask: Ask,
+        request: AnyRequest,
     ) -> BoxFuture<'static, Result<T, BackendError>> {
-        let mut request = self.clone().answer(ask).map(|answer| answer.map(T::from)).boxed();
-        let sent = if let Wrong::Unpolled = self.wrong { request.as_mut().now_or_never() } else { None };
-        sent.map_or(request, |answer| ready(answer).boxed())
+        let mut future = self.clone().handle(request).map(|answer| answer.map(T::from)).boxed();
+        let sent = if let Fault::SentBeforePoll = self.fault { future.as_mut().now_or_never() } else { None };
+        sent.map_or(future, |answer| ready(answer).boxed())
     }
 }
 
-/// As `async_trait` writes them, but with a call that can do something.
-macro_rules! requests {
-    ($it:ident; $($method:ident: $Request:ident => $Reply:ty { $($field:ident: $value:expr),* };)*) => {$(
-        fn $method<'s, 'r, 'a>(&'s self, $it: $Request<'r>) -> BoxFuture<'a, Result<$Reply, BackendError>>
+/// Implements the request methods of `LockBackend` by converting each request to an `AnyRequest`.
+///
+/// The signatures are the ones that `async_trait` generates. We cannot use `async_trait` itself, because its
+/// methods do nothing until they are polled, and `Fault::SentBeforePoll` must act earlier.
+macro_rules! request_methods {
+    (
+        $request:ident;
+        $($method:ident: $Request:ident => $Reply:ty { $($field:ident: $value:expr),* };)*
+    ) => {$(
+        fn $method<'s, 'r, 'a>(
+            &'s self,
+            $request: $Request<'r>,
+        ) -> BoxFuture<'a, Result<$Reply, BackendError>>
         where
             's: 'a,
             'r: 'a,
             Self: 'a,
         {
-            let (names, nobody): (_, Token) = ($it.resources.clone(), "0".repeat(32).parse().unwrap());
-            self.begin(Ask {
+            let (names, placeholder): (_, Token) =
+                ($request.resources.clone(), "0".repeat(32).parse().unwrap());
+            self.begin(AnyRequest {
                 $($field: $value,)*
-                ..Ask {
+                ..AnyRequest {
                     verb: Verb::$Request,
                     names,
-                    token: nobody.clone(),
-                    new: nobody,
+                    token: placeholder.clone(),
+                    new_token: placeholder,
                     ttl: Duration::ZERO,
-                    timeout: $it.timeout,
+                    timeout: $request.timeout,
                     shared: false,
                     number: 0,
                     counter_ttl: None,
                     note: None,
-                    notes: false,
+                    include_notes: false,
                 }
             })
         }
@@ -297,27 +345,41 @@ macro_rules! requests {
 }
 
 impl LockBackend for Defective {
-    requests! { it;
-        acquire: Acquire => AcquireReply { token: it.token.clone(), ttl: it.ttl, shared: it.shared };
-        extend: Extend => AcquireReply { token: it.token.clone(), ttl: it.ttl, shared: it.shared };
-        shorten: Shorten => AcquireReply { token: it.token.clone(), ttl: it.ttl, shared: it.shared };
-        replace: Replace => AcquireReply {
-            token: it.old.clone(), new: it.new.clone(), ttl: it.ttl, shared: it.shared
+    request_methods! { request;
+        acquire: Acquire => AcquireReply {
+            token: request.token.clone(), ttl: request.ttl, shared: request.shared
         };
-        release: Release => ReleaseReply { token: it.token.clone(), shared: it.shared };
+        extend: Extend => AcquireReply {
+            token: request.token.clone(), ttl: request.ttl, shared: request.shared
+        };
+        shorten: Shorten => AcquireReply {
+            token: request.token.clone(), ttl: request.ttl, shared: request.shared
+        };
+        replace: Replace => AcquireReply {
+            token: request.old.clone(),
+            new_token: request.new.clone(),
+            ttl: request.ttl,
+            shared: request.shared
+        };
+        release: Release => ReleaseReply { token: request.token.clone(), shared: request.shared };
         acquire_fenced: AcquireFenced => FencedReply {
-            token: it.token.clone(), ttl: it.ttl, number: it.proposal, counter_ttl: it.counter_ttl
+            token: request.token.clone(),
+            ttl: request.ttl,
+            number: request.proposal,
+            counter_ttl: request.counter_ttl
         };
         raise: Raise => FencedReply {
-            token: it.token.clone(),
-            ttl: it.ttl.unwrap_or_default(),
-            number: it.fence.get(),
-            counter_ttl: it.counter_ttl
+            token: request.token.clone(),
+            ttl: request.ttl.unwrap_or_default(),
+            number: request.fence.get(),
+            counter_ttl: request.counter_ttl
         };
-        hold_back: HoldBack => () { ttl: it.ttl };
-        annotate: Annotate => () { token: it.token.clone(), note: it.note.map(ToOwned::to_owned) };
-        inspect: Inspect => Vec<KeyState> { notes: it.notes };
-        watch: Watch => () { shared: it.shared };
+        hold_back: HoldBack => () { ttl: request.ttl };
+        annotate: Annotate => () {
+            token: request.token.clone(), note: request.note.map(ToOwned::to_owned)
+        };
+        inspect: Inspect => Vec<KeyState> { include_notes: request.notes };
+        watch: Watch => () { shared: request.shared };
     }
 
     fn can_shorten(&self) -> bool {
@@ -337,16 +399,17 @@ impl LockBackend for Defective {
     }
 
     fn server(&self) -> Option<Arc<ServerInfo>> {
-        if let Wrong::Server(wrong) = self.wrong { wrong(self) } else { self.node.server() }
+        if let Fault::Server(fault) = self.fault { fault(self) } else { self.node.server() }
     }
 
     fn uptime(&self) -> Result<Duration, BackendError> {
-        if let Wrong::Uptime(wrong) = self.wrong { wrong(self) } else { self.node.uptime() }
+        if let Fault::Uptime(fault) = self.fault { fault(self) } else { self.node.uptime() }
     }
 }
 
-/// How one reply becomes another: what it matches and gives, and what any other gives.
-macro_rules! replies {
+/// Implements `From` between `Reply` and the reply types of `LockBackend`. Each line gives a pattern, the
+/// result for a reply that matches the pattern, and the result for any other reply.
+macro_rules! reply_conversions {
     ($($From:ty => $To:ty { $pattern:pat => $yes:expr, _ => $no:expr })*) => {$(
         impl From<$From> for $To {
             fn from(reply: $From) -> Self {
@@ -356,7 +419,7 @@ macro_rules! replies {
     )*};
 }
 
-replies! {
+reply_conversions! {
     AcquireReply => Reply { AcquireReply::Granted => Self::Yes, _ => Self::No }
     ReleaseReply => Reply { ReleaseReply::Removed => Self::Yes, _ => Self::No }
     FencedReply => Reply { FencedReply::Granted { counter } => Self::Counter(counter), _ => Self::No }

@@ -1,5 +1,10 @@
-//! The defects that the suite has to find, each below the check that is for it and the clause that it
-//! breaks: the request, and what a backend does wrong about it.
+//! Lists the backend defects that the conformance suite must detect.
+//!
+//! In the table, a heading `[check: Clause]` names a check of the suite and the clause of the `LockBackend`
+//! contract that the check must report as violated. Each entry below a heading is one defect, in the form
+//! `Verb "description" Fault { code }`. `Verb` is the type of request that is affected, and `Fault` is the
+//! variant that determines when the code runs. The code can use `backend` (the `Defective` backend) and, if
+//! the fault applies to requests, `request`.
 
 use std::{future::pending, num::NonZeroU64, time::Duration};
 
@@ -14,141 +19,165 @@ use redlock_tests::harness::ms;
 use tokio::{sync::oneshot, task::yield_now};
 
 use super::defective::{
-    Answer, Ask, Defective, Reply,
+    Answer, AnyRequest, Defective,
+    Fault::{self, *},
+    Reply,
     Verb::{self, *},
-    Wrong::{self, *},
 };
 
+/// One way to break the `LockBackend` contract, together with the check that must detect it.
 pub(super) struct Defect {
+    /// The name of the check that must detect the defect.
     pub(super) check: &'static str,
+    /// Runs the check that `check` names.
     pub(super) run: for<'k> fn(&'k Suite<'k>) -> BoxFuture<'k, Outcome>,
+    /// The clause of the contract that the check must report as violated.
     pub(super) clause: Clause,
+    /// The type of request that the defect affects.
     pub(super) verb: Verb,
-    pub(super) what: &'static str,
-    pub(super) wrong: Wrong,
+    /// A short description, which identifies the defect in tests and in failure messages.
+    pub(super) description: &'static str,
+    pub(super) fault: Fault,
 }
 
-macro_rules! wrong {
-    ($it:ident $ask:ident Slowly $does:block) => { Slowly(|$it, $ask| Box::pin(async move $does)) };
-    ($it:ident $ask:ident Unpolled {}) => { Unpolled };
-    ($it:ident $ask:ident Server $does:block) => { Server(|$it| $does) };
-    ($it:ident $ask:ident Uptime $does:block) => { Uptime(|$it| $does) };
-    ($it:ident $ask:ident $kind:ident $does:block) => { $kind(|$it, $ask| $does) };
+/// Builds the `Fault` for one table entry, by wrapping the entry's code in the closure that its variant
+/// needs.
+macro_rules! fault {
+    ($backend:ident $request:ident InsteadAsync $body:block) => {
+        InsteadAsync(|$backend, $request| Box::pin(async move $body))
+    };
+    ($backend:ident $request:ident SentBeforePoll {}) => { SentBeforePoll };
+    ($backend:ident $request:ident Server $body:block) => { Server(|$backend| $body) };
+    ($backend:ident $request:ident Uptime $body:block) => { Uptime(|$backend| $body) };
+    ($backend:ident $request:ident $kind:ident $body:block) => { $kind(|$backend, $request| $body) };
 }
 
+/// Defines `DEFECTS` from a table in the format that the module's documentation describes.
 macro_rules! defects {
     (
-        |$it:ident, $ask:ident|
-        $([$check:ident: $clause:ident] $($verb:ident $what:literal $kind:ident $does:tt)+)+
+        |$backend:ident, $request:ident|
+        $([$check:ident: $clause:ident] $($verb:ident $description:literal $kind:ident $body:tt)+)+
     ) => {
-        #[allow(unused_variables, reason = "few of them need both arguments")]
+        #[allow(unused_variables, reason = "many defects use only one of the two closure arguments")]
         pub(super) const DEFECTS: &[Defect] = &[$($(Defect {
             check: stringify!($check),
             run: |suite| conformance::$check(suite).boxed(),
             clause: Clause::$clause,
             verb: $verb,
-            what: $what,
-            wrong: wrong!($it $ask $kind $does),
+            description: $description,
+            fault: fault!($backend $request $kind $body),
         },)+)+];
     };
 }
 
-defects! { |it, ask|
+defects! { |backend, request|
     [a_free_key_is_granted_and_released: HeldByToken]
     Acquire "refuses everybody" Instead { Some(no()) }
     Release "does nothing" Instead { Some(yes()) }
     [a_held_key_is_refused_to_others: HeldByToken]
-    Acquire "overwrites" First { if it.is_taken(ask) { it.remove(&ask.names) } }
+    Acquire "overwrites" Before { if backend.is_taken(request) { backend.remove(&request.names) } }
     [only_the_holder_extends: HeldByToken]
-    Extend "revives a key" First { take_the_free(it, ask) }
-    Extend "ignores the token" First { be_the_holder(it, ask) }
+    Extend "revives a key" Before { take_free_keys(backend, request) }
+    Extend "ignores the token" Before { use_holder_token(backend, request) }
     [only_the_holder_releases: HeldByToken]
-    Release "ignores the token" First { be_the_holder(it, ask) }
-    Release "always says removed" Instead { it.now(ask).is_ok().then(yes) }
+    Release "ignores the token" Before { use_holder_token(backend, request) }
+    Release "always says removed" Instead { backend.send_now(request).is_ok().then(yes) }
     [others_leave_the_ttl_alone: HeldByToken]
-    Acquire "extends when it is refused" First { if it.is_taken(ask) { it.set_ttl(&ask.names, ask.ttl) } }
-    Extend "extends when it is refused" First { if it.is_taken(ask) { it.set_ttl(&ask.names, ask.ttl) } }
+    Acquire "extends when it is refused" Before {
+        if backend.is_taken(request) { backend.set_ttl(&request.names, request.ttl) }
+    }
+    Extend "extends when it is refused" Before {
+        if backend.is_taken(request) { backend.set_ttl(&request.names, request.ttl) }
+    }
     [a_key_lives_for_its_ttl: HeldByToken]
-    Any "forgets the TTL" First { ask.ttl = MAX_TTL }
-    Any "takes ms for seconds" First { ask.ttl = (ask.ttl * 1000).min(MAX_TTL) }
-    Any "rounds up to seconds" First { ask.ttl = ms(1000 * ask.ttl.as_millis().div_ceil(1000) as u64) }
-    Any "cuts off a tenth of the TTL" First { ask.ttl -= ask.ttl / 10 }
+    Any "forgets the TTL" Before { request.ttl = MAX_TTL }
+    Any "takes ms for seconds" Before { request.ttl = (request.ttl * 1000).min(MAX_TTL) }
+    Any "rounds up to seconds" Before {
+        request.ttl = ms(1000 * request.ttl.as_millis().div_ceil(1000) as u64)
+    }
+    Any "cuts off a tenth of the TTL" Before { request.ttl -= request.ttl / 10 }
     [a_lapsed_key_is_not_the_old_holders: HeldByToken]
-    Any "trusts its memory of a grant" Instead { match ask.verb {
-        Extend if !it.has_all(ask) => it.remembers(ask.token.as_str()).then(yes),
+    Any "trusts its memory of a grant" Instead { match request.verb {
+        Extend if !backend.holds_all(request) => backend.remembers(request.token.as_str()).then(yes),
         Acquire => {
-            it.memory().push_back(ask.token.as_str().to_owned());
+            backend.memory().push_back(request.token.as_str().to_owned());
             None
         }
         _ => None,
     } }
     [the_shortest_and_the_longest_ttl_are_kept: HeldByToken]
-    Any "takes 1 ms for no TTL" First { if ask.ttl == ms(1) { ask.ttl = MAX_TTL } }
-    Any "has 32 bits for the TTL" First { ask.ttl = ms(u64::from(ask.ttl.as_millis() as u32)) }
+    Any "takes 1 ms for no TTL" Before { if request.ttl == ms(1) { request.ttl = MAX_TTL } }
+    Any "has 32 bits for the TTL" Before { request.ttl = ms(u64::from(request.ttl.as_millis() as u32)) }
     [one_of_many_contenders_wins: HeldByToken]
-    Acquire "looks, and then stores" Slowly {
-        let is_taken = it.is_taken(&ask);
+    Acquire "looks, and then stores" InsteadAsync {
+        let is_taken = backend.is_taken(&request);
         yield_now().await;
         if is_taken {
             return no();
         }
-        it.store(&ask.names, ask.token.as_str(), ask.ttl);
+        backend.store(&request.names, request.token.as_str(), request.ttl);
         yes()
     }
     [another_instance_sees_the_keys: HeldByToken]
-    Any "has keys of its own" First { if it.is_second { rename(ask, |name| format!("{name}, too")) } }
+    Any "has keys of its own" Before {
+        if backend.is_second { rename(request, |name| format!("{name}, too")) }
+    }
     [another_instance_knows_the_server_by_the_same_identity: OneIdentity]
     Any "has an identity of its own" Server {
-        if it.is_second { MemoryBackend::new(it.runtime.clone()).server() } else { it.node.server() }
+        if backend.is_second {
+            MemoryBackend::new(backend.runtime.clone()).server()
+        } else {
+            backend.node.server()
+        }
     }
     [an_inspection_reports_the_keys: HeldByToken]
-    Inspect "says free" Instead { Some(Ok(Reply::Keys(vec![KeyState::Free; ask.names.iter().len()]))) }
-    Inspect "reverses the keys" First { ask.names = ask.names.as_slice().iter().rev().collect() }
+    Inspect "says free" Instead { Some(Ok(Reply::Keys(vec![KeyState::Free; request.names.iter().len()]))) }
+    Inspect "reverses the keys" Before { request.names = request.names.as_slice().iter().rev().collect() }
     Inspect "shows another TTL" Instead {
         let state = |value: String| KeyState::held(value.as_bytes(), Some(MAX_TTL));
-        let states = ask.names.iter().map(|name| it.node.get(name).map_or(KeyState::Free, state));
+        let states = request.names.iter().map(|name| backend.node.get(name).map_or(KeyState::Free, state));
         Some(Ok(Reply::Keys(states.collect())))
     }
     [an_inspection_reports_the_keys: ClassifiedErrors]
     Inspect "is transient" Instead { Some(fail(Transient)) }
 
     [names_are_taken_byte_for_byte: HeldByToken]
-    Any "trims names" First { rename(ask, |name| name.trim().to_owned()) }
-    Any "cuts names at NUL" First { rename(ask, |name| name.split('\0').take(1).collect()) }
-    Any "cuts names at 255 letters" First { rename(ask, |name| name.chars().take(255).collect()) }
-    Any "has names in lower case" First { rename(ask, str::to_lowercase) }
-    Any "normalizes names" First { rename(ask, |name| name.replace("e\u{301}", "é")) }
-    Any "escapes names" First { rename(ask, |name| name.replace('\n', "\\n")) }
+    Any "trims names" Before { rename(request, |name| name.trim().to_owned()) }
+    Any "cuts names at NUL" Before { rename(request, |name| name.split('\0').take(1).collect()) }
+    Any "cuts names at 255 letters" Before { rename(request, |name| name.chars().take(255).collect()) }
+    Any "has names in lower case" Before { rename(request, str::to_lowercase) }
+    Any "normalizes names" Before { rename(request, |name| name.replace("e\u{301}", "é")) }
+    Any "escapes names" Before { rename(request, |name| name.replace('\n', "\\n")) }
     [names_are_no_patterns_and_no_prefixes: HeldByToken]
-    Any "releases by prefix" First { release_by_prefix(it, ask, "") }
-    Any "releases by pattern" First { release_by_prefix(it, ask, "*") }
+    Any "releases by prefix" Before { release_by_prefix(backend, request, "") }
+    Any "releases by pattern" Before { release_by_prefix(backend, request, "*") }
     [tokens_are_compared_byte_for_byte: HeldByToken]
-    Any "has tokens in lower case" First { change_token(ask, str::to_lowercase) }
-    Any "cuts tokens at 32 digits" First { change_token(ask, |token| token[..32].to_owned()) }
-    Any "has tokens as numbers" First {
-        change_token(ask, |token| format!("{:0>32}", token.trim_start_matches('0')));
+    Any "has tokens in lower case" Before { change_token(request, str::to_lowercase) }
+    Any "cuts tokens at 32 digits" Before { change_token(request, |token| token[..32].to_owned()) }
+    Any "has tokens as numbers" Before {
+        change_token(request, |token| format!("{:0>32}", token.trim_start_matches('0')));
     }
 
     [an_acquire_of_several_is_all_or_nothing: AllOrNothing]
-    Acquire "takes the free ones" First { if it.is_taken(ask) { take_the_free(it, ask) } }
-    Acquire "stops at the first refusal" Instead { one_by_one(it, ask) }
-    Acquire "takes the first only" First { keep(ask, 1) }
+    Acquire "takes the free ones" Before { if backend.is_taken(request) { take_free_keys(backend, request) } }
+    Acquire "stops at the first refusal" Instead { send_until_refused(backend, request) }
+    Acquire "takes the first only" Before { truncate_names(request, 1) }
     [an_extension_of_several_is_all_or_nothing: AllOrNothing]
-    Extend "extends its own ones" First { begin_with_the_own(it, ask) }
+    Extend "extends its own ones" Before { apply_to_held_keys(backend, request) }
     [a_release_of_several_removes_what_is_held: AllOrNothing]
-    Release "stops at the first refusal" Instead { one_by_one(it, ask) }
-    Release "needs all" Instead { (!it.has_all(ask)).then(no) }
+    Release "stops at the first refusal" Instead { send_until_refused(backend, request) }
+    Release "needs all" Instead { (!backend.holds_all(request)).then(no) }
     Release "says removed for some" Instead {
-        let has_some = it.own(ask).iter().len() > 0;
-        it.now(ask).is_ok().then(if has_some { yes } else { no })
+        let has_some = backend.held_keys(request).iter().len() > 0;
+        backend.send_now(request).is_ok().then(if has_some { yes } else { no })
     }
     [many_resources_are_one_request: AllOrNothing]
-    Acquire "takes ten at most" First { keep(ask, 10) }
+    Acquire "takes ten at most" Before { truncate_names(request, 10) }
     [several_resources_are_taken_at_one_instant: AllOrNothing]
-    Acquire "takes one after the other" Slowly {
-        for (position, one) in each(&ask).iter().enumerate() {
-            if let Ok(Reply::No) = it.now(one) {
-                it.remove(&ask.names.iter().take(position).collect());
+    Acquire "takes one after the other" InsteadAsync {
+        for (position, one) in split_by_name(&request).iter().enumerate() {
+            if let Ok(Reply::No) = backend.send_now(one) {
+                backend.remove(&request.names.iter().take(position).collect());
                 return no();
             }
             yield_now().await;
@@ -157,136 +186,152 @@ defects! { |it, ask|
     }
 
     [a_repeated_acquire_is_granted_and_extends_nothing: Idempotent]
-    Acquire "refuses its holder" Instead { it.has_all(ask).then(no) }
-    Acquire "renews the TTL" First { renew(it, ask) }
+    Acquire "refuses its holder" Instead { backend.holds_all(request).then(no) }
+    Acquire "renews the TTL" Before { overwrite_ttl(backend, request) }
     [a_repeated_acquire_shortens_nothing: Idempotent]
-    Acquire "renews a longer TTL" First { renew(it, ask) }
+    Acquire "renews a longer TTL" Before { overwrite_ttl(backend, request) }
     [an_acquire_of_some_that_are_held_is_granted: Idempotent]
-    Acquire "is in its own way" Instead { (it.own(ask).iter().len() > 0 && !it.has_all(ask)).then(no) }
+    Acquire "is in its own way" Instead {
+        (backend.held_keys(request).iter().len() > 0 && !backend.holds_all(request)).then(no)
+    }
     [an_extension_lengthens_the_ttl: ExtendNeverShortens]
-    Extend "does nothing" Instead { it.has_all(ask).then(yes) }
-    Extend "adds to the TTL" First { ask.ttl += it.left(ask) }
+    Extend "does nothing" Instead { backend.holds_all(request).then(yes) }
+    Extend "adds to the TTL" Before { request.ttl += backend.remaining_ttl(request) }
     [an_extension_of_several_lengthens_all: ExtendNeverShortens]
-    Extend "extends the first only" First { keep(ask, 1) }
+    Extend "extends the first only" Before { truncate_names(request, 1) }
     [an_extension_never_shortens: ExtendNeverShortens]
-    Extend "shortens" First { renew(it, ask) }
-    Extend "shortens if it is for one" First { if ask.names.iter().len() == 1 { renew(it, ask) } }
+    Extend "shortens" Before { overwrite_ttl(backend, request) }
+    Extend "shortens if it is for one" Before {
+        if request.names.iter().len() == 1 { overwrite_ttl(backend, request) }
+    }
 
     [a_replacement_gives_the_keys_to_the_new_token: HeldByToken]
-    Replace "does nothing" Instead { it.has_all(ask).then(yes) }
+    Replace "does nothing" Instead { backend.holds_all(request).then(yes) }
     [a_replacement_gives_the_keys_to_the_new_token: ClassifiedErrors]
     Replace "is transient" Instead { Some(fail(Transient)) }
     [a_replacement_needs_the_old_token: HeldByToken]
-    Replace "ignores the old token" First { be_the_holder(it, ask) }
-    Replace "revives a key" First { take_the_free(it, ask) }
+    Replace "ignores the old token" Before { use_holder_token(backend, request) }
+    Replace "revives a key" Before { take_free_keys(backend, request) }
     [a_replacement_of_several_is_all_or_nothing: AllOrNothing]
-    Replace "replaces its own ones" First { begin_with_the_own(it, ask) }
+    Replace "replaces its own ones" Before { apply_to_held_keys(backend, request) }
     [a_repeated_replacement_is_granted: Idempotent]
-    Replace "needs all" Instead { (!it.has_all(ask)).then(no) }
+    Replace "needs all" Instead { (!backend.holds_all(request)).then(no) }
     [a_replacement_lengthens_and_never_shortens: ExtendNeverShortens]
-    Replace "shortens" First { renew(it, ask) }
-    Replace "does not extend" First { ask.ttl = ms(1) }
+    Replace "shortens" Before { overwrite_ttl(backend, request) }
+    Replace "does not extend" Before { request.ttl = ms(1) }
 
     [requests_take_effect_in_order: InOrder]
-    Acquire "is overtaken" Slowly {
-        it.runtime.sleep(ms(5)).await;
-        it.send(&ask).await
+    Acquire "is overtaken" InsteadAsync {
+        backend.runtime.sleep(ms(5)).await;
+        backend.send(&request).await
     }
     [a_long_request_is_not_overtaken: InOrder]
-    Acquire "is overtaken if it is long" Slowly {
-        if ask.names.iter().map(str::len).sum::<usize>() > 50_000 {
-            it.runtime.sleep(ms(1)).await;
+    Acquire "is overtaken if it is long" InsteadAsync {
+        if request.names.iter().map(str::len).sum::<usize>() > 50_000 {
+            backend.runtime.sleep(ms(1)).await;
         }
-        it.send(&ask).await
+        backend.send(&request).await
     }
     [a_request_that_was_never_polled_does_nothing: InOrder]
-    Acquire "is sent before the poll" Unpolled {}
+    Acquire "is sent before the poll" SentBeforePoll {}
     [a_release_removes_what_a_dropped_acquire_left: InOrder]
-    Acquire "is sent late if it is dropped" Slowly {
-        let (waits, dropped) = oneshot::channel::<()>();
-        let (late, request) = (it.clone(), ask.clone());
-        it.runtime.spawn(Box::pin(async move {
+    Acquire "is sent late if it is dropped" InsteadAsync {
+        let (not_dropped, dropped) = oneshot::channel::<()>();
+        let (late_backend, late_request) = (backend.clone(), request.clone());
+        backend.runtime.spawn(Box::pin(async move {
             if dropped.await.is_err() {
-                late.runtime.sleep(ms(10)).await;
-                drop(late.send(&request).await);
+                late_backend.runtime.sleep(ms(10)).await;
+                drop(late_backend.send(&late_request).await);
             }
         }));
         yield_now().await;
-        waits.send(()).unwrap();
-        it.send(&ask).await
+        not_dropped.send(()).unwrap();
+        backend.send(&request).await
     }
     [replies_belong_to_their_requests: InOrder]
-    Acquire "gets the next reply, whose it may be" Slowly {
-        let is_granted = matches!(it.send(&ask).await?, Reply::Yes);
-        it.memory().push_back(is_granted.to_string());
+    Acquire "gets the next reply, whose it may be" InsteadAsync {
+        let is_granted = matches!(backend.send(&request).await?, Reply::Yes);
+        backend.memory().push_back(is_granted.to_string());
         yield_now().await;
-        let next = it.memory().pop_front();
+        let next = backend.memory().pop_front();
         if next.as_deref() == Some("true") { yes() } else { no() }
     }
     [order_is_kept_in_a_busy_task: InOrder]
-    Acquire "is overtaken behind a hundred others" Slowly {
-        if it.node.requests() % 100 > 97 {
+    Acquire "is overtaken behind a hundred others" InsteadAsync {
+        if backend.node.requests() % 100 > 97 {
             yield_now().await;
         }
-        it.send(&ask).await
+        backend.send(&request).await
     }
     [many_requests_in_a_row_get_replies: InOrder]
-    Acquire "refuses after 200 requests" Instead { (it.node.requests() > 200).then(no) }
+    Acquire "refuses after 200 requests" Instead { (backend.node.requests() > 200).then(no) }
 
     [a_request_is_one_command: OneRoundTrip]
-    Acquire "is sent twice" First { drop(it.now(ask)) }
-    AcquireFenced "is sent twice" First { drop(it.now(ask)) }
-    Annotate "is sent twice" First { drop(it.now(ask)) }
-    Acquire "is sent twice by readers" First { if ask.shared { drop(it.now(ask)) } }
-    Acquire "is a command for each key" Instead { one_by_one(it, ask) }
-    Release "looks first" First { drop(it.now(&ask.with(Inspect))) }
+    Acquire "is sent twice" Before { drop(backend.send_now(request)) }
+    AcquireFenced "is sent twice" Before { drop(backend.send_now(request)) }
+    Annotate "is sent twice" Before { drop(backend.send_now(request)) }
+    Acquire "is sent twice by readers" Before { if request.shared { drop(backend.send_now(request)) } }
+    Acquire "is a command for each key" Instead { send_until_refused(backend, request) }
+    Release "looks first" Before { drop(backend.send_now(&request.with_verb(Inspect))) }
     [a_request_is_not_sent_again: OneRoundTrip]
-    Acquire "is sent again after a timeout" Slowly {
-        let answer = it.send(&ask).await;
-        if answer.is_err() { it.send(&ask).await } else { answer }
+    Acquire "is sent again after a timeout" InsteadAsync {
+        let answer = backend.send(&request).await;
+        if answer.is_err() { backend.send(&request).await } else { answer }
     }
 
     [a_short_timeout_ends_the_request: BoundedByTimeout]
-    Any "never ends within less than 1 ms" Slowly {
-        if ask.timeout < ms(1) { pending().await } else { it.send(&ask).await }
+    Any "never ends within less than 1 ms" InsteadAsync {
+        if request.timeout < ms(1) { pending().await } else { backend.send(&request).await }
     }
     [a_long_timeout_works: BoundedByTimeout]
-    Any "rejects a long timeout" Instead { (ask.timeout == MAX_TTL).then(|| fail(Rejected)) }
+    Any "rejects a long timeout" Instead { (request.timeout == MAX_TTL).then(|| fail(Rejected)) }
     [a_stopped_node_fails_before_the_deadline: BoundedByTimeout]
-    Any "ignores its timeout" First { ask.timeout = MAX_TTL }
+    Any "ignores its timeout" Before { request.timeout = MAX_TTL }
     [a_stopped_node_fails_before_the_deadline: ClassifiedErrors]
-    Any "is transient when it times out" Slowly { it.send(&ask).await.or_else(|_| fail(Transient)) }
-    Any "is rejected when it times out" Slowly { it.send(&ask).await.or_else(|_| fail(Rejected)) }
+    Any "is transient when it times out" InsteadAsync {
+        backend.send(&request).await.or_else(|_| fail(Transient))
+    }
+    Any "is rejected when it times out" InsteadAsync {
+        backend.send(&request).await.or_else(|_| fail(Rejected))
+    }
     [a_slow_reply_is_awaited: BoundedByTimeout]
-    Any "has a timeout of its own" First { ask.timeout = ask.timeout.min(ms(500)) }
+    Any "has a timeout of its own" Before { request.timeout = request.timeout.min(ms(500)) }
     [a_release_behind_an_acquire_that_timed_out_leaves_no_key: InOrder]
-    Release "is not sent to a stopped node" Slowly {
-        let look = ask.with(Inspect);
-        if it.send(&look).now_or_never().is_none() { it.never(&ask).await } else { it.send(&ask).await }
+    Release "is not sent to a stopped node" InsteadAsync {
+        let inspect = request.with_verb(Inspect);
+        if backend.send(&inspect).now_or_never().is_none() {
+            backend.time_out(&request).await
+        } else {
+            backend.send(&request).await
+        }
     }
     [a_node_that_is_down_fails_before_the_deadline: BoundedByTimeout]
-    Any "hangs while the node is down" Slowly {
-        let Ok(reply) = it.send(&ask).await else { return pending().await };
+    Any "hangs while the node is down" InsteadAsync {
+        let Ok(reply) = backend.send(&request).await else { return pending().await };
         Ok(reply)
     }
-    Any "fails for ever once it has failed" Slowly {
-        let answer = it.send(&ask).await;
+    Any "fails for ever once it has failed" InsteadAsync {
+        let answer = backend.send(&request).await;
         if answer.is_err() {
-            it.memory().push_back("failed".to_owned());
+            backend.memory().push_back("failed".to_owned());
         }
-        if it.remembers("failed") { fail(Indeterminate) } else { answer }
+        if backend.remembers("failed") { fail(Indeterminate) } else { answer }
     }
     [a_node_that_is_down_fails_before_the_deadline: ClassifiedErrors]
-    Any "is rejected while the node is down" Slowly { it.send(&ask).await.or_else(|_| fail(Rejected)) }
-    Acquire "is refused while the node is down" Slowly { it.send(&ask).await.or_else(|_| no()) }
+    Any "is rejected while the node is down" InsteadAsync {
+        backend.send(&request).await.or_else(|_| fail(Rejected))
+    }
+    Acquire "is refused while the node is down" InsteadAsync {
+        backend.send(&request).await.or_else(|_| no())
+    }
     [nothing_is_sent_late: BoundedByTimeout]
-    Acquire "is sent when the node is up again" Slowly {
-        let answer = it.send(&ask).await;
+    Acquire "is sent when the node is up again" InsteadAsync {
+        let answer = backend.send(&request).await;
         if answer.is_err() {
-            let late = it.clone();
-            it.runtime.spawn(Box::pin(async move {
-                while late.send(&ask).await.is_err() {
-                    late.runtime.sleep(ms(20)).await;
+            let late_backend = backend.clone();
+            backend.runtime.spawn(Box::pin(async move {
+                while late_backend.send(&request).await.is_err() {
+                    late_backend.runtime.sleep(ms(20)).await;
                 }
             }));
         }
@@ -296,211 +341,254 @@ defects! { |it, ask|
     [a_watch_of_free_keys_completes_at_once: ClassifiedErrors]
     Watch "is transient" Instead { Some(fail(Transient)) }
     [a_watch_of_free_keys_completes_at_once: WatchMissesNothing]
-    Watch "does not look" Slowly {
-        if it.is_free(&ask) { it.never(&ask).await } else { it.send(&ask).await }
+    Watch "does not look" InsteadAsync {
+        if backend.all_free(&request) {
+            backend.time_out(&request).await
+        } else {
+            backend.send(&request).await
+        }
     }
     [a_watch_of_held_keys_waits: WatchMissesNothing]
     Watch "completes at once" Instead { Some(yes()) }
     [a_watch_of_held_keys_waits: BoundedByTimeout]
-    Watch "ignores its timeout" First { ask.timeout = MAX_TTL }
+    Watch "ignores its timeout" Before { request.timeout = MAX_TTL }
     [a_release_beside_the_start_of_a_watch_is_not_missed: WatchMissesNothing]
-    Watch "looks, and then listens" Slowly {
-        if it.is_free(&ask) {
+    Watch "looks, and then listens" InsteadAsync {
+        if backend.all_free(&request) {
             return yes();
         }
-        it.runtime.sleep(Duration::from_micros(500)).await;
-        if it.is_free(&ask) { it.never(&ask).await } else { it.send(&ask).await }
+        backend.runtime.sleep(Duration::from_micros(500)).await;
+        if backend.all_free(&request) {
+            backend.time_out(&request).await
+        } else {
+            backend.send(&request).await
+        }
     }
     [a_watch_ends_at_a_release_by_anybody: WatchMissesNothing]
-    Any "hears its own instance only" Slowly {
-        deaf_after(it.is_second && ask.verb == Release, &it, &ask).await
+    Any "hears its own instance only" InsteadAsync {
+        miss_notifications_after(backend.is_second && request.verb == Release, &backend, &request).await
     }
     [all_watches_of_a_key_end_at_its_release: WatchMissesNothing]
-    Watch "wakes one only" Slowly {
-        match it.turn.try_lock() {
-            Ok(_only) => it.send(&ask).await,
-            Err(_) => it.never(&ask).await,
+    Watch "wakes one only" InsteadAsync {
+        match backend.only_watch.try_lock() {
+            Ok(_only) => backend.send(&request).await,
+            Err(_) => backend.time_out(&request).await,
         }
     }
     [a_watch_ends_at_the_expiry: WatchMissesNothing]
-    Watch "misses the expiry" Slowly {
-        let (left, start) = (it.left(&ask), it.runtime.now());
-        let answer = it.send(&ask).await;
-        let has_expired = !left.is_zero() && it.runtime.now() - start >= left;
-        if has_expired { it.never(&ask).await } else { answer }
+    Watch "misses the expiry" InsteadAsync {
+        let (remaining, start) = (backend.remaining_ttl(&request), backend.runtime.now());
+        let answer = backend.send(&request).await;
+        let has_expired = !remaining.is_zero() && backend.runtime.now() - start >= remaining;
+        if has_expired { backend.time_out(&request).await } else { answer }
     }
     [a_watch_of_several_waits_for_all: WatchMissesNothing]
-    Watch "ends at the first key" First {
-        ask.names = it.free(ask).iter().chain(&ask.names).take(1).collect();
+    Watch "ends at the first key" Before {
+        request.names = backend.free_keys(request).iter().chain(&request.names).take(1).collect();
     }
     [a_watch_goes_on_after_an_extension: WatchMissesNothing]
-    Any "hears nothing after an extension" Slowly { deaf_after(ask.verb == Extend, &it, &ask).await }
+    Any "hears nothing after an extension" InsteadAsync {
+        miss_notifications_after(request.verb == Extend, &backend, &request).await
+    }
 
     [a_fenced_acquire_stores_the_token: HeldByToken]
     AcquireFenced "stores nothing" Instead {
-        let answer = it.now(ask);
-        it.remove(&it.own(ask));
+        let answer = backend.send_now(request);
+        backend.remove(&backend.held_keys(request));
         Some(answer)
     }
-    AcquireFenced "overwrites" First { if it.is_taken(ask) { it.remove(&ask.names) } }
+    AcquireFenced "overwrites" Before { if backend.is_taken(request) { backend.remove(&request.names) } }
     [a_grant_counts_on_or_up_to_the_proposal: CountersOnlyGrow]
     AcquireFenced "does not count on" Instead {
-        let before = it.highest(ask);
-        it.now(ask).is_ok().then(|| it.count(ask, before.max(ask.number).max(1)))
+        let before = backend.highest_counter(request);
+        backend.send_now(request).is_ok()
+            .then(|| backend.set_counters(request, before.max(request.number).max(1)))
     }
-    AcquireFenced "ignores the proposal" First { ask.number = 0 }
+    AcquireFenced "ignores the proposal" Before { request.number = 0 }
     AcquireFenced "goes down to the proposal" Instead {
-        (it.now(ask).is_ok() && ask.number > 0).then(|| it.count(ask, ask.number))
+        (backend.send_now(request).is_ok() && request.number > 0)
+            .then(|| backend.set_counters(request, request.number))
     }
     [a_proposal_is_limited_by_the_nodes_clock: CountersOnlyGrow]
     AcquireFenced "takes any proposal" Instead {
-        (it.now(ask).is_ok() && ask.number > HIGHEST).then(|| it.count(ask, HIGHEST - 100))
+        (backend.send_now(request).is_ok() && request.number > MAX_COUNTER)
+            .then(|| backend.set_counters(request, MAX_COUNTER - 100))
     }
     [a_repeated_fenced_acquire_keeps_the_counter: Idempotent]
-    AcquireFenced "counts again" First { if it.has_all(ask) { count_on(it, ask) } }
-    AcquireFenced "refuses its holder" Instead { it.has_all(ask).then(no) }
+    AcquireFenced "counts again" Before {
+        if backend.holds_all(request) { increment_counters(backend, request) }
+    }
+    AcquireFenced "refuses its holder" Instead { backend.holds_all(request).then(no) }
     [a_fenced_acquire_of_several_is_all_or_nothing: AllOrNothing]
-    AcquireFenced "takes the free ones" First { if it.is_taken(ask) { take_the_free(it, ask) } }
-    AcquireFenced "counts when it is refused" First { if it.is_taken(ask) { count_on(it, ask) } }
+    AcquireFenced "takes the free ones" Before {
+        if backend.is_taken(request) { take_free_keys(backend, request) }
+    }
+    AcquireFenced "counts when it is refused" Before {
+        if backend.is_taken(request) { increment_counters(backend, request) }
+    }
     [several_resources_get_one_number: CountersOnlyGrow]
     AcquireFenced "counts each for itself" Instead {
-        send_each(it, ask);
-        Some(counter(it.highest(ask)))
+        send_each(backend, request);
+        Some(counter(backend.highest_counter(request)))
     }
     AcquireFenced "counts the first only" Instead {
-        let answer = it.now(&each(ask)[0]);
-        it.now(&ask.with(Acquire)).is_ok().then_some(answer)
+        let answer = backend.send_now(&split_by_name(request)[0]);
+        backend.send_now(&request.with_verb(Acquire)).is_ok().then_some(answer)
     }
     [a_raise_sets_what_is_lower_and_leaves_what_is_higher: CountersOnlyGrow]
-    Raise "does nothing" Instead { it.has_all(ask).then(|| counter(ask.number)) }
-    Raise "lowers" Instead { it.has_all(ask).then(|| it.count(ask, ask.number)) }
-    Raise "acknowledges what is higher" Instead { match it.now(ask) {
-        Ok(Reply::Counter(_)) => Some(counter(ask.number)),
+    Raise "does nothing" Instead { backend.holds_all(request).then(|| counter(request.number)) }
+    Raise "lowers" Instead {
+        backend.holds_all(request).then(|| backend.set_counters(request, request.number))
+    }
+    Raise "acknowledges what is higher" Instead { match backend.send_now(request) {
+        Ok(Reply::Counter(_)) => Some(counter(request.number)),
         answer => Some(answer),
     } }
     [a_raise_needs_the_token: HeldByToken]
-    Raise "ignores the token" First { be_the_holder(it, ask) }
-    Raise "raises a free key" Instead { it.is_free(ask).then(|| it.count(ask, ask.number)) }
-    Raise "raises when it is refused" First { if !it.has_all(ask) { drop(it.count(ask, ask.number)) } }
+    Raise "ignores the token" Before { use_holder_token(backend, request) }
+    Raise "raises a free key" Instead {
+        backend.all_free(request).then(|| backend.set_counters(request, request.number))
+    }
+    Raise "raises when it is refused" Before {
+        if !backend.holds_all(request) { drop(backend.set_counters(request, request.number)) }
+    }
     [a_raise_of_several_is_all_or_nothing: AllOrNothing]
-    Raise "raises its own ones" First { begin_with_the_own(it, ask) }
-    Raise "raises the first only" First { keep(ask, 1) }
+    Raise "raises its own ones" Before { apply_to_held_keys(backend, request) }
+    Raise "raises the first only" Before { truncate_names(request, 1) }
     [a_raise_extends_by_its_ttl_and_never_shortens: ExtendNeverShortens]
-    Raise "does not extend" First { ask.ttl = Duration::ZERO }
-    Raise "always extends" First { if ask.ttl.is_zero() { ask.ttl = MAX_TTL } }
-    Raise "shortens" First { renew(it, ask) }
+    Raise "does not extend" Before { request.ttl = Duration::ZERO }
+    Raise "always extends" Before { if request.ttl.is_zero() { request.ttl = MAX_TTL } }
+    Raise "shortens" Before { overwrite_ttl(backend, request) }
     [a_counter_outlives_its_key: CountersOnlyGrow]
-    Release "removes the counter" Instead { forget_counters(it, ask) }
-    Replace "removes the counter" Instead { forget_counters(it, ask) }
-    AcquireFenced "lets the counter end with the key" First { ask.counter_ttl = Some(ask.ttl) }
+    Release "removes the counter" Instead { forget_counters(backend, request) }
+    Replace "removes the counter" Instead { forget_counters(backend, request) }
+    AcquireFenced "lets the counter end with the key" Before { request.counter_ttl = Some(request.ttl) }
     [a_counter_lives_for_its_ttl: CountersOnlyGrow]
-    Any "keeps counters for ever" First { ask.counter_ttl = None }
-    Any "removes counters early" First { ask.counter_ttl = ask.counter_ttl.map(|ttl| ttl / 4) }
+    Any "keeps counters for ever" Before { request.counter_ttl = None }
+    Any "removes counters early" Before { request.counter_ttl = request.counter_ttl.map(|ttl| ttl / 4) }
     [a_raise_keeps_the_counter_alive: CountersOnlyGrow]
     Raise "leaves the TTL of a higher counter" Instead {
-        (it.has_all(ask) && it.highest(ask) >= ask.number).then(|| counter(it.highest(ask)))
+        (backend.holds_all(request) && backend.highest_counter(request) >= request.number)
+            .then(|| counter(backend.highest_counter(request)))
     }
     [counters_are_exact_up_to_the_highest: CountersOnlyGrow]
-    Any "has 14 digits for a counter" Instead { match it.now(ask) {
-        Ok(Reply::Counter(all)) if all.get() > HIGHEST / 2 => Some(it.count(ask, all.get() / 100 * 100)),
+    Any "has 14 digits for a counter" Instead { match backend.send_now(request) {
+        Ok(Reply::Counter(all)) if all.get() > MAX_COUNTER / 2 => {
+            Some(backend.set_counters(request, all.get() / 100 * 100))
+        }
         answer => Some(answer),
     } }
     AcquireFenced "grants the last number again" Instead {
-        (it.highest(ask) == HIGHEST).then(|| it.now(&ask.with(Acquire)).and(counter(HIGHEST)))
+        (backend.highest_counter(request) == MAX_COUNTER)
+            .then(|| backend.send_now(&request.with_verb(Acquire)).and(counter(MAX_COUNTER)))
     }
     AcquireFenced "is transient without a number" Instead {
-        (it.highest(ask) == HIGHEST).then(|| fail(Transient))
+        (backend.highest_counter(request) == MAX_COUNTER).then(|| fail(Transient))
     }
-    AcquireFenced "takes the key without a number" First {
-        if it.highest(ask) == HIGHEST { take_the_free(it, ask) }
+    AcquireFenced "takes the key without a number" Before {
+        if backend.highest_counter(request) == MAX_COUNTER { take_free_keys(backend, request) }
     }
-    Raise "goes beyond the highest" Instead { (ask.number > HIGHEST).then(|| counter(ask.number)) }
+    Raise "goes beyond the highest" Instead {
+        (request.number > MAX_COUNTER).then(|| counter(request.number))
+    }
 
     [shortened_keys_expire_on_time: ShorteningIsNeverEarly]
-    Shorten "shortens too much" First { ask.ttl /= 2 }
+    Shorten "shortens too much" Before { request.ttl /= 2 }
     Shorten "does not shorten" Instead { Some(yes()) }
-    Shorten "also lengthens" First { renew(it, ask) }
+    Shorten "also lengthens" Before { overwrite_ttl(backend, request) }
     [shortening_needs_the_token: ShorteningIsNeverEarly]
-    Shorten "shortens the keys of any token" First { it.set_ttl(&ask.names, ask.ttl) }
+    Shorten "shortens the keys of any token" Before { backend.set_ttl(&request.names, request.ttl) }
     [shortening_affects_only_one_reader: ShorteningIsNeverEarly]
-    Shorten "shortens the key of all readers" Instead { it.set_ttl(&ask.names, ask.ttl); Some(yes()) }
+    Shorten "shortens the key of all readers" Instead {
+        backend.set_ttl(&request.names, request.ttl); Some(yes())
+    }
 
     [a_note_is_shown_while_its_token_holds_the_key: NoteChangesNoLock]
     Annotate "does nothing" Instead { Some(yes()) }
-    Annotate "keeps the first note" Instead { keep_the_first_note(it, ask) }
+    Annotate "keeps the first note" Instead { keep_the_first_note(backend, request) }
     Inspect "shows the note of another" Instead {
-        let Ok(Reply::Keys(states)) = it.now(ask) else { return None };
-        let noted = |(name, state): (&str, KeyState)| match it.node.note(name) {
-            Some(note) if ask.notes => state.with_note(note.as_bytes()),
+        let Ok(Reply::Keys(states)) = backend.send_now(request) else { return None };
+        let add_note = |(name, state): (&str, KeyState)| match backend.node.note(name) {
+            Some(note) if request.include_notes => state.with_note(note.as_bytes()),
             _ => state,
         };
-        Some(Ok(Reply::Keys(ask.names.iter().zip(states).map(noted).collect())))
+        Some(Ok(Reply::Keys(request.names.iter().zip(states).map(add_note).collect())))
     }
     [a_note_is_stored_as_it_is: NoteChangesNoLock]
-    Annotate "cuts the note" First { ask.note = ask.note.take().map(|note| note.chars().take(64).collect()) }
+    Annotate "cuts the note" Before {
+        request.note = request.note.take().map(|note| note.chars().take(64).collect())
+    }
     [a_note_needs_the_token: NoteChangesNoLock]
-    Annotate "ignores the token" First { be_the_holder(it, ask) }
+    Annotate "ignores the token" Before { use_holder_token(backend, request) }
     Annotate "writes beside a free key" Instead {
-        let free = it.free(ask);
-        it.store(&free, ask.token.as_str(), MAX_TTL);
-        let answer = it.now(ask);
-        it.remove(&free);
+        let free = backend.free_keys(request);
+        backend.store(&free, request.token.as_str(), MAX_TTL);
+        let answer = backend.send_now(request);
+        backend.remove(&free);
         Some(answer)
     }
     [a_note_is_removed_by_its_token_alone: NoteChangesNoLock]
-    Annotate "removes nothing" Instead { ask.note.is_none().then(yes) }
-    Annotate "removes the note of another" First { if ask.note.is_none() { be_the_holder(it, ask) } }
-    Annotate "removes beside held keys only" First { if ask.note.is_none() { ask.names = it.own(ask) } }
+    Annotate "removes nothing" Instead { request.note.is_none().then(yes) }
+    Annotate "removes the note of another" Before {
+        if request.note.is_none() { use_holder_token(backend, request) }
+    }
+    Annotate "removes beside held keys only" Before {
+        if request.note.is_none() { request.names = backend.held_keys(request) }
+    }
     [a_note_is_beside_each_key_that_the_token_holds: NoteChangesNoLock]
-    Annotate "writes beside the first only" First { keep(ask, 1) }
-    Annotate "needs all" Instead { (!it.has_all(ask)).then(no) }
+    Annotate "writes beside the first only" Before { truncate_names(request, 1) }
+    Annotate "needs all" Instead { (!backend.holds_all(request)).then(no) }
     [a_note_leaves_the_key_as_it_is: NoteChangesNoLock]
-    Annotate "extends the key" First { it.set_ttl(&it.own(ask), MAX_TTL) }
-    Annotate "shortens the key" First { it.set_ttl(&it.own(ask), ms(10)) }
-    Annotate "stores the note as the key" First { it.store(&it.own(ask), "a note", MAX_TTL) }
+    Annotate "extends the key" Before { backend.set_ttl(&backend.held_keys(request), MAX_TTL) }
+    Annotate "shortens the key" Before { backend.set_ttl(&backend.held_keys(request), ms(10)) }
+    Annotate "stores the note as the key" Before {
+        backend.store(&backend.held_keys(request), "a note", MAX_TTL)
+    }
     [a_note_lives_as_long_as_its_key: NoteChangesNoLock]
     Annotate "outlives the key" Instead {
-        let (own, left) = (it.own(ask), it.left(ask));
-        it.set_ttl(&own, MAX_TTL);
-        let answer = it.now(ask);
-        it.set_ttl(&own, left);
+        let (own, remaining) = (backend.held_keys(request), backend.remaining_ttl(request));
+        backend.set_ttl(&own, MAX_TTL);
+        let answer = backend.send_now(request);
+        backend.set_ttl(&own, remaining);
         Some(answer)
     }
-    Annotate "keeps the expiry of the first note" Instead { keep_the_first_note(it, ask) }
+    Annotate "keeps the expiry of the first note" Instead { keep_the_first_note(backend, request) }
 
     [readers_share_a_key_and_keep_others_out: ReadersShare]
-    Any "takes readers for writers" First { ask.shared = false }
+    Any "takes readers for writers" Before { request.shared = false }
     Release "frees the key for the first reader that leaves" Instead {
-        let answer = it.now(ask);
+        let answer = backend.send_now(request);
         if let Ok(Reply::Yes) = answer {
-            it.remove(&ask.names);
+            backend.remove(&request.names);
         }
         Some(answer)
     }
     [a_key_is_held_until_the_last_reader_is_out: ReadersShare]
-    Acquire "lets the key end with the first reader" Instead { keep_the_expiry(it, ask) }
-    Release "lets the key outlive the last reader" Instead { keep_the_expiry(it, ask) }
+    Acquire "lets the key end with the first reader" Instead { keep_the_expiry(backend, request) }
+    Release "lets the key outlive the last reader" Instead { keep_the_expiry(backend, request) }
     [a_reader_is_out_after_its_own_ttl: ReadersShare]
-    Extend "lets a reader in again" First { if ask.shared { ask.verb = Acquire } }
+    Extend "lets a reader in again" Before { if request.shared { request.verb = Acquire } }
     [a_reader_acquires_again_and_extends_as_any_holder: ReadersShare]
-    Acquire "extends a reader" First { if ask.shared { drop(it.now(&ask.with(Extend))) } }
-    Extend "shortens a reader" Instead { and_then(it, ask, &[Release, Acquire]) }
+    Acquire "extends a reader" Before {
+        if request.shared { drop(backend.send_now(&request.with_verb(Extend))) }
+    }
+    Extend "shortens a reader" Instead { follow_grant_with(backend, request, &[Release, Acquire]) }
     [a_reader_takes_the_place_of_another: ReadersShare]
-    Replace "leaves the old reader" Instead { and_then(it, ask, &[Acquire]) }
+    Replace "leaves the old reader" Instead { follow_grant_with(backend, request, &[Acquire]) }
     [several_keys_are_read_together_or_not_at_all: AllOrNothing]
-    Acquire "reads the free ones" First { if ask.shared { send_each(it, ask) } }
+    Acquire "reads the free ones" Before { if request.shared { send_each(backend, request) } }
     [new_readers_wait_while_they_are_held_back: ReadersShare]
     HoldBack "does nothing" Instead { Some(yes()) }
-    HoldBack "has no end" First { if !ask.ttl.is_zero() { ask.ttl = MAX_TTL } }
+    HoldBack "has no end" Before { if !request.ttl.is_zero() { request.ttl = MAX_TTL } }
     [a_watch_of_a_reader_ends_when_new_ones_are_let_in: WatchMissesNothing]
-    Watch "waits for those who read" First { ask.shared = false }
+    Watch "waits for those who read" Before { request.shared = false }
 
     [an_uptime_grows_no_faster_than_time: UptimeNeverTooLong]
-    Any "counts time twice" Uptime { Ok(2 * it.runtime.elapsed()) }
+    Any "counts time twice" Uptime { Ok(2 * backend.runtime.elapsed()) }
     [an_uptime_grows_no_faster_than_time: ClassifiedErrors]
     Any "has a transient uptime" Uptime { Err(BackendError::new(Transient, "not yet")) }
     [a_restart_begins_a_new_uptime: UptimeNeverTooLong]
-    Any "forgets a restart" Uptime { Ok(it.runtime.elapsed()) }
+    Any "forgets a restart" Uptime { Ok(backend.runtime.elapsed()) }
 }
 
 fn yes() -> Answer {
@@ -519,109 +607,127 @@ fn fail(kind: BackendErrorKind) -> Answer {
     Err(BackendError::new(kind, "a defect"))
 }
 
-fn rename(ask: &mut Ask, change: fn(&str) -> String) {
-    ask.names = ask.names.iter().map(change).collect();
+fn rename(request: &mut AnyRequest, change: fn(&str) -> String) {
+    request.names = request.names.iter().map(change).collect();
 }
 
-fn change_token(ask: &mut Ask, change: fn(&str) -> String) {
-    ask.token = change(ask.token.as_str()).parse().unwrap();
+fn change_token(request: &mut AnyRequest, change: fn(&str) -> String) {
+    request.token = change(request.token.as_str()).parse().unwrap();
 }
 
-fn keep(ask: &mut Ask, most: usize) {
-    ask.names = ask.names.iter().take(most).collect();
+/// Removes all but the first `limit` resources from the request.
+fn truncate_names(request: &mut AnyRequest, limit: usize) {
+    request.names = request.names.iter().take(limit).collect();
 }
 
-/// The request for each name alone.
-fn each(ask: &Ask) -> Vec<Ask> {
-    ask.names.iter().map(|name| Ask { names: name.into(), ..ask.clone() }).collect()
+/// Splits the request into one request per resource.
+fn split_by_name(request: &AnyRequest) -> Vec<AnyRequest> {
+    request.names.iter().map(|name| AnyRequest { names: name.into(), ..request.clone() }).collect()
 }
 
-fn send_each(it: &Defective, ask: &mut Ask) {
-    each(ask).iter().for_each(|one| drop(it.now(one)));
+/// Sends a separate request for each resource, and ignores the replies.
+fn send_each(backend: &Defective, request: &mut AnyRequest) {
+    split_by_name(request).iter().for_each(|one| drop(backend.send_now(one)));
 }
 
-fn one_by_one(it: &Defective, ask: &mut Ask) -> Option<Answer> {
-    let refused = each(ask).iter().map(|one| it.now(one)).find(|answer| !matches!(answer, Ok(Reply::Yes)));
+/// Sends a separate request for each resource, and stops at the first request that does not succeed. The
+/// earlier requests are not undone.
+fn send_until_refused(backend: &Defective, request: &mut AnyRequest) -> Option<Answer> {
+    let refused = split_by_name(request)
+        .iter()
+        .map(|one| backend.send_now(one))
+        .find(|answer| !matches!(answer, Ok(Reply::Yes)));
     Some(refused.unwrap_or_else(yes))
 }
 
-fn begin_with_the_own(it: &Defective, ask: &mut Ask) {
-    drop(it.now(&Ask { names: it.own(ask), ..ask.clone() }));
+/// Sends the request for only the keys that its lock token holds. Those keys therefore change even if the
+/// node then refuses the full request.
+fn apply_to_held_keys(backend: &Defective, request: &mut AnyRequest) {
+    drop(backend.send_now(&AnyRequest { names: backend.held_keys(request), ..request.clone() }));
 }
 
-/// Sends the request with the token that is there.
-fn be_the_holder(it: &Defective, ask: &mut Ask) {
-    let value = ask.names.iter().find_map(|name| it.node.get(name));
-    ask.token = value.and_then(|value| value.parse().ok()).unwrap_or_else(|| ask.token.clone());
+/// Replaces the request's lock token with the current holder's, so that the node's ownership check passes.
+fn use_holder_token(backend: &Defective, request: &mut AnyRequest) {
+    let value = request.names.iter().find_map(|name| backend.node.get(name));
+    request.token = value.and_then(|value| value.parse().ok()).unwrap_or_else(|| request.token.clone());
 }
 
-fn take_the_free(it: &Defective, ask: &mut Ask) {
-    it.store(&it.free(ask), ask.token.as_str(), ask.ttl);
+/// Stores the request's lock token in each of the request's keys that does not exist yet.
+fn take_free_keys(backend: &Defective, request: &mut AnyRequest) {
+    backend.store(&backend.free_keys(request), request.token.as_str(), request.ttl);
 }
 
-/// Lets its keys expire after the TTL, also if that is earlier than before.
-fn renew(it: &Defective, ask: &mut Ask) {
-    if !ask.ttl.is_zero() {
-        it.set_ttl(&it.own(ask), ask.ttl);
+/// Sets the request's TTL on the keys that its lock token holds, even if the keys then expire sooner.
+fn overwrite_ttl(backend: &Defective, request: &mut AnyRequest) {
+    if !request.ttl.is_zero() {
+        backend.set_ttl(&backend.held_keys(request), request.ttl);
     }
 }
 
-/// The request leaves the expiry of keys as it was.
-fn keep_the_expiry(it: &Defective, ask: &mut Ask) -> Option<Answer> {
-    let left = it.left(ask);
-    let answer = it.now(ask);
-    if !left.is_zero() {
-        it.set_ttl(&ask.names, left);
+/// Sends the request, and then restores the TTL that the keys had before the request.
+fn keep_the_expiry(backend: &Defective, request: &mut AnyRequest) -> Option<Answer> {
+    let remaining = backend.remaining_ttl(request);
+    let answer = backend.send_now(request);
+    if !remaining.is_zero() {
+        backend.set_ttl(&request.names, remaining);
     }
     Some(answer)
 }
 
-/// A grant is followed by other requests of the same token.
-fn and_then(it: &Defective, ask: &mut Ask, verbs: &[Verb]) -> Option<Answer> {
-    let answer = it.now(ask);
+/// Sends the request. If the node grants it, sends the request again as each of the types in `verbs`.
+fn follow_grant_with(backend: &Defective, request: &mut AnyRequest, verbs: &[Verb]) -> Option<Answer> {
+    let answer = backend.send_now(request);
     if let Ok(Reply::Yes) = answer {
-        verbs.iter().for_each(|verb| drop(it.now(&ask.with(*verb))));
+        verbs.iter().for_each(|verb| drop(backend.send_now(&request.with_verb(*verb))));
     }
     Some(answer)
 }
 
-/// Also releases the keys that begin with a name which ends in `mark`.
-fn release_by_prefix(it: &Defective, ask: &mut Ask, mark: &str) {
-    if ask.verb == Acquire {
-        it.memory().extend(ask.names.iter().map(str::to_owned));
+/// Makes a release treat each name that ends in `suffix` as a prefix, once the suffix is removed. The release
+/// then also removes the client's longer keys with that prefix. To find those keys, this function records the
+/// names in every acquire request.
+fn release_by_prefix(backend: &Defective, request: &mut AnyRequest, suffix: &str) {
+    if request.verb == Acquire {
+        backend.memory().extend(request.names.iter().map(str::to_owned));
     }
-    if ask.verb == Release {
-        let prefixes: Vec<_> = ask.names.iter().filter_map(|name| name.strip_suffix(mark)).collect();
+    if request.verb == Release {
+        let prefixes: Vec<_> = request.names.iter().filter_map(|name| name.strip_suffix(suffix)).collect();
         let is_longer = |name: &&String| {
             prefixes.iter().any(|prefix| name.len() > prefix.len() && name.starts_with(prefix))
         };
-        let names = it.memory().iter().filter(is_longer).collect();
-        it.remove(&it.own(&Ask { names, ..ask.clone() }));
+        let names = backend.memory().iter().filter(is_longer).collect();
+        backend.remove(&backend.held_keys(&AnyRequest { names, ..request.clone() }));
     }
 }
 
-/// Once something has happened that it does not hear, no watch ends.
-async fn deaf_after(is_unheard: bool, it: &Defective, ask: &Ask) -> Answer {
-    if is_unheard {
-        it.memory().push_back("unheard".to_owned());
+/// Sends the request, but simulates a backend that stops receiving notifications. After any call in which
+/// `is_trigger` is true, every watch times out instead of completing.
+async fn miss_notifications_after(is_trigger: bool, backend: &Defective, request: &AnyRequest) -> Answer {
+    if is_trigger {
+        backend.memory().push_back("unheard".to_owned());
     }
-    let answer = it.send(ask).await;
-    if ask.verb == Watch && it.remembers("unheard") { it.never(ask).await } else { answer }
+    let answer = backend.send(request).await;
+    if request.verb == Watch && backend.remembers("unheard") {
+        backend.time_out(request).await
+    } else {
+        answer
+    }
 }
 
-fn count_on(it: &Defective, ask: &mut Ask) {
-    drop(it.count(ask, it.highest(ask) + 1));
+fn increment_counters(backend: &Defective, request: &mut AnyRequest) {
+    drop(backend.set_counters(request, backend.highest_counter(request) + 1));
 }
 
-fn forget_counters(it: &Defective, ask: &mut Ask) -> Option<Answer> {
-    let answer = it.now(ask);
-    ask.names.iter().for_each(|name| it.node.remove_counter(name));
+fn forget_counters(backend: &Defective, request: &mut AnyRequest) -> Option<Answer> {
+    let answer = backend.send_now(request);
+    request.names.iter().for_each(|name| backend.node.remove_counter(name));
     Some(answer)
 }
 
-fn keep_the_first_note(it: &Defective, ask: &mut Ask) -> Option<Answer> {
-    (ask.note.is_some() && ask.names.iter().any(|name| it.node.note(name).is_some())).then(yes)
+fn keep_the_first_note(backend: &Defective, request: &mut AnyRequest) -> Option<Answer> {
+    (request.note.is_some() && request.names.iter().any(|name| backend.node.note(name).is_some())).then(yes)
 }
 
-/// The last number for a counter.
-const HIGHEST: u64 = (1 << 53) - 1;
+/// The highest value that a fencing counter may reach. Lua scripts use floating-point numbers, which
+/// cannot represent every integer above this value.
+const MAX_COUNTER: u64 = (1 << 53) - 1;

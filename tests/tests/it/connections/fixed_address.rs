@@ -1,5 +1,6 @@
-//! Nodes behind a fixed address that leads new connections to the current primary, as managed services, DNS
-//! names and proxies do. Nothing closes the connections to the former primary.
+//! Tests of failover behind a fixed address, such as a managed service's endpoint, a DNS name or a proxy. New
+//! connections to that address reach the current primary, but existing connections to the former primary stay
+//! open. The client must therefore recognize from error replies that it has to reconnect.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -17,12 +18,12 @@ use redlock_tests::{
 
 use crate::connections::requests::{self, SOON, TTL, proxy_to};
 
-/// How often the users of the service try.
-const PERIOD: Duration = Duration::from_millis(250);
-/// Short, so that a keep-alive has to extend it soon after the failover.
-const KEPT_TTL: Duration = Duration::from_secs(3);
+/// The time between two attempts of the test's client.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A TTL that is short enough that the lock must be extended soon after the failover.
+const KEEP_ALIVE_TTL: Duration = Duration::from_secs(3);
 
-/// A primary, its replica, and the address of both.
+/// A primary and its replica, behind a proxy that provides the fixed address.
 struct Service {
     servers: [Server; 2],
     address: Proxy,
@@ -34,19 +35,21 @@ impl Service {
         let primary = Server::start_with(&options);
         let port = primary.port().to_string();
         let replica = Server::start_with(&["--replicaof", "127.0.0.1", &port]);
-        let follows = || replica.command::<String>(&["INFO", "replication"]).contains("link_status:up");
-        assert!(eventually(SOON, follows).await, "the replica does not follow");
+        let is_replicating =
+            || replica.command::<String>(&["INFO", "replication"]).contains("link_status:up");
+        assert!(eventually(SOON, is_replicating).await, "the replica did not connect to the primary");
         let address = proxy_to(&primary);
         Self { servers: [primary, replica], address }
     }
 
-    /// The replica becomes the primary. The former one follows it and replies READONLY, or cannot follow it
-    /// and replies MASTERDOWN.
-    fn fail_over(&self, cut_off: bool) {
+    /// Promotes the replica and routes new connections to it. The former primary becomes a replica and
+    /// answers lock requests with `READONLY`. If `unreachable_primary` is set, it cannot reach its new
+    /// primary and answers with `MASTERDOWN` instead.
+    fn fail_over(&self, unreachable_primary: bool) {
         let [former, primary] = &self.servers;
-        self.address.lead_to(primary);
+        self.address.redirect_to(primary);
         primary.command::<()>(&["REPLICAOF", "NO", "ONE"]);
-        let port = if cut_off { 1 } else { primary.port() };
+        let port = if unreachable_primary { 1 } else { primary.port() };
         former.command::<()>(&["REPLICAOF", "127.0.0.1", &port.to_string()]);
     }
 }
@@ -61,45 +64,50 @@ async fn services() -> Vec<Service> {
 
 fn manager(adapter: Adapter, services: &[Service]) -> Redlock {
     let nodes = services.iter().map(|service| service.address.url());
-    adapter.manager_of(nodes).node_timeout(2 * PERIOD).build().expect("nodes")
+    adapter.manager_of(nodes).node_timeout(2 * RETRY_INTERVAL).build().expect("the list of nodes is valid")
 }
 
-/// The number of attempts until a lock was granted.
-async fn tries(redlock: &Redlock, key: &str) -> usize {
+/// Tries to acquire `key` until it succeeds, releases the lock, and returns the number of attempts.
+async fn attempts_until_granted(redlock: &Redlock, key: &str) -> usize {
     let start = Instant::now();
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
-        tries += 1;
+        attempts += 1;
         match redlock.try_lock(key, TTL).await {
             Ok(lock) => {
-                assert_eq!(lock.unlock().await.expect("nodes that reply"), UnlockOutcome::Released);
-                return tries;
+                assert_eq!(
+                    lock.unlock().await.expect("a quorum of nodes should reply"),
+                    UnlockOutcome::Released
+                );
+                return attempts;
             }
-            Err(error) => assert!(start.elapsed() < SOON, "{tries} tries: {error}"),
+            Err(error) => assert!(start.elapsed() < SOON, "{attempts} attempts: {error}"),
         }
-        tokio::time::sleep(PERIOD).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn survives_a_failover(adapter: Adapter) {
+/// Fails over two of three services while a lock is being kept alive. Asserts that the lock survives, that a
+/// new lock takes at most two attempts, and that each affected node reconnects exactly once.
+async fn assert_survives_failover(adapter: Adapter) {
     let services = services().await;
     let redlock = manager(adapter, &services);
-    assert_eq!(tries(&redlock, "before").await, 1);
-    let held = redlock.using("kept", KEPT_TTL, |_| async {
-        // The replicas receive the keys before they become primaries.
+    assert_eq!(attempts_until_granted(&redlock, "before").await, 1);
+    let held = redlock.using("kept", KEEP_ALIVE_TTL, |_| async {
+        // Wait until the lock's key has been replicated, or the failover would lose it.
         let replicated = || services.iter().all(|service| service.servers[1].get("kept").is_some());
         assert!(eventually(SOON, replicated).await, "not replicated");
-        // Another connection may be made by then.
-        tokio::time::sleep(PERIOD / 2).await;
+        // Let the reconnection backoff pass, so that the node can replace its connection immediately.
+        tokio::time::sleep(RETRY_INTERVAL / 2).await;
         services[0].fail_over(false);
         services[1].fail_over(true);
-        let tries = tries(&redlock, "after").await;
-        tokio::time::sleep(KEPT_TTL + PERIOD).await;
-        tries
+        let attempts = attempts_until_granted(&redlock, "after").await;
+        tokio::time::sleep(KEEP_ALIVE_TTL + RETRY_INTERVAL).await;
+        attempts
     });
-    let tries = held.await.unwrap_or_else(|error| panic!("{adapter:?}: {error}"));
-    // The first attempt discovers the failover, unless an extension did before.
-    assert!((1..=2).contains(&tries), "{adapter:?}: {tries}");
+    let attempts = held.await.unwrap_or_else(|error| panic!("{adapter:?}: {error}"));
+    // The first attempt fails and triggers the reconnection, unless an extension has already triggered it.
+    assert!((1..=2).contains(&attempts), "{adapter:?}: {attempts}");
     for (number, service) in services.iter().enumerate() {
         let expected = if number < 2 { 2 } else { 1 };
         assert_eq!(service.address.connections(), expected, "{adapter:?}: service {number}");
@@ -107,39 +115,51 @@ async fn survives_a_failover(adapter: Adapter) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_behind_a_fixed_address_costs_redis_rs_a_try_or_two() {
-    survives_a_failover(Adapter::RedisRs).await;
+async fn redis_rs_recovers_from_a_failover_within_two_attempts() {
+    assert_survives_failover(Adapter::RedisRs).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failover_behind_a_fixed_address_costs_fred_a_try_or_two() {
-    survives_a_failover(Adapter::Fred).await;
+async fn fred_recovers_from_a_failover_within_two_attempts() {
+    assert_survives_failover(Adapter::Fred).await;
 }
 
 async fn acquire(node: &dyn LockBackend, timeout: Duration) -> Result<Vote, BackendErrorKind> {
     requests::acquire(node, "a", timeout).await.map_err(|error| error.kind())
 }
 
-/// Sends requests one after the other, which must not wait for a connection. Returns their number.
-async fn asks(node: &dyn LockBackend, period: Duration, end: Instant, expected: BackendErrorKind) -> usize {
-    let mut took = Vec::new();
-    while Instant::now() < end || took.len() < MOST {
+/// Sends requests, `period` apart, until `end` has passed and at least `MAX_CONNECTIONS` have been sent.
+/// Asserts that they fail with the `expected` kind without waiting for a reconnection, and returns their
+/// number.
+async fn send_failing_requests(
+    node: &dyn LockBackend,
+    period: Duration,
+    end: Instant,
+    expected: BackendErrorKind,
+) -> usize {
+    let mut latencies = Vec::new();
+    while Instant::now() < end || latencies.len() < MAX_CONNECTIONS {
         let start = Instant::now();
         assert_eq!(acquire(node, SOON).await, Err(expected));
-        took.push(start.elapsed());
+        latencies.push(start.elapsed());
         tokio::time::sleep(period).await;
     }
-    // A busy machine delays some; the pause between two connections would delay all.
-    took.sort();
-    assert!(took[took.len() / 2] < PERIOD, "most waited for a connection: {took:?}");
-    took.len()
+    // Check the median latency. A busy machine delays only some requests, whereas waiting for the
+    // reconnection backoff would delay all of them.
+    latencies.sort();
+    assert!(
+        latencies[latencies.len() / 2] < RETRY_INTERVAL,
+        "most requests waited for a connection: {latencies:?}"
+    );
+    latencies.len()
 }
 
-/// The connections of three seconds: two a second, and the first ones faster.
-const MOST: usize = 12;
+/// The most connections that a node may open in 3 s. The backoff allows a few quick reconnections at first,
+/// and then two per second.
+const MAX_CONNECTIONS: usize = 12;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_stays_wrong_is_reconnected_at_a_bounded_rate_and_blocks_no_request() {
+async fn persistent_errors_cause_rate_limited_reconnects_without_delaying_requests() {
     let end = Instant::now() + Duration::from_secs(3);
     let mut tasks = Vec::new();
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
@@ -147,50 +167,54 @@ async fn a_server_that_stays_wrong_is_reconnected_at_a_bounded_rate_and_blocks_n
             ("-READONLY You can't write against a read only replica.", BackendErrorKind::Transient),
             ("-upstream failure", BackendErrorKind::Indeterminate),
         ] {
-            for period in [PERIOD / 25, PERIOD] {
+            for period in [RETRY_INTERVAL / 25, RETRY_INTERVAL] {
                 tasks.push(tokio::spawn(async move {
                     let server = Fake::start(move |command| match &*command.words[0] {
                         "EVAL" => Reply::say(line),
                         _ => Reply::usual(command),
                     });
-                    let asked = asks(&*adapter.open(&server.url()), period, end, kind).await;
-                    (adapter, line, asked, server.connections())
+                    let requests_sent =
+                        send_failing_requests(&*adapter.open(&server.url()), period, end, kind).await;
+                    (adapter, line, requests_sent, server.connections())
                 }));
             }
         }
     }
     for task in tasks {
-        let (adapter, line, asked, connections) = task.await.expect("replies");
-        assert!((3..=MOST).contains(&connections), "{adapter:?}, {line}: {connections} for {asked}");
+        let (adapter, line, requests_sent, connections) = task.await.expect("the task should not panic");
+        assert!(
+            (3..=MAX_CONNECTIONS).contains(&connections),
+            "{adapter:?}, {line}: {connections} connections for {requests_sent} requests"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_in_flight_on_an_abandoned_connection_get_their_replies() {
+async fn in_flight_requests_get_replies_after_their_connection_is_replaced() {
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
         let evals = AtomicUsize::new(0);
         let server = Fake::start(move |command: &Command| {
-            if !command.is_request() {
+            if !command.is_lock_request() {
                 return Reply::usual(command);
             }
             match evals.fetch_add(1, Ordering::SeqCst) {
                 0 => Reply::say(":1"),
                 1 => Reply::say("-READONLY You can't write against a read only replica."),
                 _ => {
-                    thread::sleep(PERIOD);
+                    thread::sleep(RETRY_INTERVAL);
                     Reply::say(":1")
                 }
             }
         });
         let node = adapter.open(&server.url());
         assert_eq!(acquire(&*node, SOON).await, Ok(Vote::Granted));
-        // Another connection may be made by then.
-        tokio::time::sleep(PERIOD / 2).await;
-        let left = async {
+        // Let the reconnection backoff pass, so that the node can replace its connection immediately.
+        tokio::time::sleep(RETRY_INTERVAL / 2).await;
+        let reconnect_and_retry = async {
             assert_eq!(acquire(&*node, SOON).await, Err(BackendErrorKind::Transient), "{adapter:?}");
             acquire(&*node, SOON).await
         };
-        let replies = tokio::join!(left, acquire(&*node, SOON));
+        let replies = tokio::join!(reconnect_and_retry, acquire(&*node, SOON));
         assert_eq!(replies, (Ok(Vote::Granted), Ok(Vote::Granted)), "{adapter:?}");
         assert_eq!(server.connections(), 2, "{adapter:?}");
     }

@@ -1,4 +1,5 @@
-//! What is peculiar to fred: its client, and the runtime that it needs.
+//! Tests of behavior that is specific to the fred adapter. They cover nodes that are built from an
+//! application's fred client, fred's dependence on a tokio runtime, and how a node shuts down.
 
 use std::{
     slice,
@@ -19,55 +20,56 @@ use redlock_tests::{
     sim_runtime::poll_once,
 };
 
-use crate::connections::requests::{SOON, TTL, acquire, manager_of, works};
+use crate::connections::requests::{SOON, TTL, acquire, assert_locking_works, manager_of};
 
 fn open(server: &Server) -> FredBackend {
     FredBackend::open(&server.url()).expect("a URL")
 }
 
-/// The client has no reconnect policy, and is never initialized.
+/// A node only copies the client's settings, so the client needs neither a reconnect policy nor a call to
+/// `init`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_needs_no_more_of_a_client_than_its_settings() {
+async fn node_works_with_an_uninitialized_fred_client() {
     let servers = Server::start_some(3);
     let client = |server: &Server| Client::new(Config::from_url(&server.url()).unwrap(), None, None, None);
     let nodes: Vec<_> = servers.iter().map(|server| FredBackend::from_client(&client(server))).collect();
     assert_eq!(nodes[0].name().unwrap(), servers[0].address());
-    works(&manager_of(nodes), &servers).await;
+    assert_locking_works(&manager_of(nodes), &servers).await;
 
-    #[allow(deprecated, reason = "programs use it")]
+    #[allow(deprecated, reason = "existing programs still call this constructor")]
     let nodes = servers.iter().map(|server| FredBackend::new(client(server)).expect("no error"));
-    works(&manager_of(nodes), &servers).await;
+    assert_locking_works(&manager_of(nodes), &servers).await;
 }
 
-/// A password that changes while the node is in use.
+/// A credential provider whose password the test can change while the node is in use.
 #[derive(Debug, Default)]
-struct Passwords(Mutex<String>);
+struct RotatingPassword(Mutex<String>);
 
 #[async_trait]
-impl CredentialProvider for Passwords {
+impl CredentialProvider for RotatingPassword {
     async fn fetch(&self, _: Option<&Address>) -> FredResult<(Option<String>, Option<String>)> {
         Ok((None, Some(self.0.lock().unwrap().clone())))
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_asks_for_its_password_does_so_for_each_connection_of_a_node() {
+async fn credential_provider_is_called_for_each_new_connection() {
     let mut server = Server::start_with_password("old");
-    let passwords = Arc::new(Passwords(Mutex::new("old".to_owned())));
+    let passwords = Arc::new(RotatingPassword(Mutex::new("old".to_owned())));
     let mut config = Config::from_url(&server.url()).unwrap();
     config.credential_provider = Some(passwords.clone());
     let redlock = manager_of([FredBackend::from_client(&Client::new(config, None, None, None))]);
-    works(&redlock, slice::from_ref(&server)).await;
+    assert_locking_works(&redlock, slice::from_ref(&server)).await;
     server.set_password("new");
     server.command::<()>(&["CLIENT", "KILL", "TYPE", "normal"]);
     let still_old = redlock.lock("a", TTL).await.unwrap_err();
     assert!(still_old.to_string().contains("WRONGPASS"), "{still_old}");
     "new".clone_into(&mut passwords.0.lock().unwrap());
-    works(&redlock, slice::from_ref(&server)).await;
+    assert_locking_works(&redlock, slice::from_ref(&server)).await;
 }
 
 #[test]
-fn a_request_outside_of_tokio_is_rejected_and_a_new_runtime_works() {
+fn requests_are_rejected_outside_tokio_but_work_on_a_new_runtime() {
     let server = Server::start();
     let node = open(&server);
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -80,7 +82,7 @@ fn a_request_outside_of_tokio_is_rejected_and_a_new_runtime_works() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_node_closes_its_connection_behind_the_last_request() {
+async fn dropped_node_sends_its_last_request_before_disconnecting() {
     let server = Server::start();
     let node = open(&server);
     assert_eq!(acquire(&node, "a", SOON).await.unwrap(), AcquireReply::Granted);

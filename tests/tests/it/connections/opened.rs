@@ -1,4 +1,6 @@
-//! A node by its URL, with both adapters, while its server is down, restarts, hangs or refuses the login.
+//! Tests of nodes that are opened from a URL and therefore manage their own connection. They check how a node
+//! behaves while its server is down, restarts, hangs or rejects the credentials. Most tests run once with
+//! redis-rs and once with fred.
 
 use std::{
     fs,
@@ -28,7 +30,10 @@ use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_op
 use tokio::task::{JoinSet, spawn_blocking};
 
 use crate::connections::{
-    requests::{QUICK, SHORT, SOON, TTL, acquire, ends_by_its_timeout, fails_as, proxy_to, token, works},
+    requests::{
+        MAX_DELAY, SHORT, SOON, TTL, acquire, assert_acquire_fails, assert_locking_works, assert_times_out,
+        proxy_to, token,
+    },
     unresponsive::{black_hole, silent_listener},
 };
 
@@ -38,14 +43,16 @@ fn open(adapter: Adapter, address: impl std::fmt::Display) -> Arc<dyn LockBacken
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_manager_needs_no_more_than_urls(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn open_builds_a_manager_from_urls_and_rejects_invalid_lists(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+) {
     let open = |list: &str| match adapter {
         RedisRs => redlock_redis_rs::open(list.split(',')),
         Fred => redlock_fred::open(list.split(',')),
     };
     let servers = Server::start_some(3);
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
-    works(&open(&urls.join(", ")).unwrap(), &servers).await;
+    assert_locking_works(&open(&urls.join(", ")).unwrap(), &servers).await;
     let error = open("redis://a,redis://me:sec/ret@b").unwrap_err();
     assert!(error.to_string().starts_with("URL 2: invalid URL: a `/`"), "{error}");
     let twice = open("redis://a,redis://a").unwrap_err();
@@ -67,9 +74,7 @@ async fn builder_from_urls_accepts_options(#[values(RedisRs, Fred)] adapter: Ada
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_is_sent_twice_is_granted_twice_and_its_key_lives_no_longer(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn repeated_acquire_is_granted_without_extending_the_ttl(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let node = open(adapter, server.address());
     assert_eq!(acquire(&*node, "a", SOON).await.unwrap(), AcquireReply::Granted);
@@ -81,7 +86,9 @@ async fn a_request_that_is_sent_twice_is_granted_twice_and_its_key_lives_no_long
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_is_part_of_the_address(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn url_selects_the_database_and_includes_it_in_the_node_name(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+) {
     let server = Server::start();
     let node = open(adapter, format_args!("{}/3", server.address()));
     assert_eq!(node.name().unwrap(), format!("{}/3", server.address()));
@@ -92,9 +99,7 @@ async fn a_database_is_part_of_the_address(#[values(RedisRs, Fred)] adapter: Ada
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_down_when_it_is_opened_is_used_once_it_is_up(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn server_that_is_initially_down_is_used_once_it_starts(#[values(RedisRs, Fred)] adapter: Adapter) {
     let mut server = Server::start();
     server.kill();
     let redlock = adapter.manager([&server]).node_timeout(SOON).build().unwrap();
@@ -106,16 +111,21 @@ async fn a_node_that_is_down_when_it_is_opened_is_used_once_it_is_up(
             failed.to_string().contains("onnection") && failed.to_string().contains("efused"),
             "{failed}"
         );
-        assert!(start.elapsed() < QUICK, "less than the node timeout, not {:?}", start.elapsed());
+        assert!(
+            start.elapsed() < MAX_DELAY,
+            "the attempt should fail before the node timeout, but took {:?}",
+            start.elapsed()
+        );
     }
     server.restart();
-    let lock = redlock.try_lock("a", TTL).await.expect("the very first request");
+    let lock =
+        redlock.try_lock("a", TTL).await.expect("the first attempt on a running server should succeed");
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locks_after_an_idle_time_with_a_restart_all_work(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn locking_works_immediately_after_a_restart_while_idle(#[values(RedisRs, Fred)] adapter: Adapter) {
     let mut server = Server::start();
     let redlock = adapter.manager([&server]).build().unwrap();
     for _ in 0..3 {
@@ -124,103 +134,109 @@ async fn locks_after_an_idle_time_with_a_restart_all_work(#[values(RedisRs, Fred
             async move { redlock.try_lock(format!("{number}"), TTL).await?.unlock().await }
         });
         for unlocked in tasks.collect::<JoinSet<_>>().join_all().await {
-            assert_eq!(unlocked.expect("the very first request"), UnlockOutcome::Released);
+            assert_eq!(
+                unlocked.expect("the first attempt on a running server should succeed"),
+                UnlockOutcome::Released
+            );
         }
         server.restart();
-        // It is not visible from outside when the client notices the end of its connection.
+        // Give the client time to notice that its connection was closed. The test cannot observe when that
+        // happens, so it has to sleep.
         tokio::time::sleep(2 * SHORT).await;
     }
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_breaks_fails_the_requests_in_flight_at_once(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn broken_connection_fails_in_flight_requests_immediately(#[values(RedisRs, Fred)] adapter: Adapter) {
     let mut server = Server::start();
     let node = open(adapter, server.address());
     assert_eq!(acquire(&*node, "warm", SOON).await.unwrap(), AcquireReply::Granted);
-    let mut late = 0;
+    let mut timed_out = 0;
     for number in 0..5 {
         server.pause();
         let (task_node, key) = (node.clone(), format!("key {number}"));
         let task =
             tokio::spawn(async move { acquire(&*task_node, &key, TTL).await.map_err(|error| error.kind()) });
-        // So long that the request is under way.
+        // Give the task time to send its request before the server is killed.
         tokio::time::sleep(Duration::from_millis(20)).await;
         server.kill();
         let start = Instant::now();
-        // Meanwhile the client notices the end. A request that meets any state in between ends as well.
+        // Keep sending requests while the client notices the broken connection. Each request must fail
+        // promptly, no matter which stage of the disconnection it runs into.
         while start.elapsed() < SHORT {
-            let asked = Instant::now();
-            let error = acquire(&*node, "b", QUICK / 2).await.unwrap_err();
+            let sent_at = Instant::now();
+            let error = acquire(&*node, "b", MAX_DELAY / 2).await.unwrap_err();
             assert_eq!(error.kind(), BackendErrorKind::Indeterminate, "{error}");
-            late += usize::from(asked.elapsed() >= QUICK / 2);
+            timed_out += usize::from(sent_at.elapsed() >= MAX_DELAY / 2);
         }
         assert_eq!(task.await.unwrap(), Err(BackendErrorKind::Indeterminate));
-        assert!(start.elapsed() < QUICK, "{:?}", start.elapsed());
+        assert!(start.elapsed() < MAX_DELAY, "{:?}", start.elapsed());
         server.restart();
         assert_eq!(acquire(&*node, "warm", SOON).await.unwrap(), AcquireReply::Granted);
         assert_eq!(server.get("b"), None);
     }
-    // tokio's channel keeps what arrives at the very moment at which its receiver is dropped, so that this rare
-    // request waits for its timeout (tokio-rs/tokio#7714).
-    assert!(late <= 1, "{late} requests had to wait for their timeouts");
+    // Tolerate one timeout because of a rare race in tokio (tokio-rs/tokio#7714). If a request is sent to a
+    // channel just as the receiver is dropped, the request stays in the channel until it times out.
+    assert!(timed_out <= 1, "{timed_out} requests had to wait for their timeouts");
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_login_is_retried_by_the_next_request(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn failed_authentication_is_retried_by_the_next_request(#[values(RedisRs, Fred)] adapter: Adapter) {
     let mut server = Server::start_with_password("right");
-    let without = open(adapter, server.address());
-    let early = open(adapter, format_args!(":soon@{}", server.address()));
-    for node in [&without, &early, &without, &early] {
-        fails_as(&**node, "a", SOON, BackendErrorKind::Rejected).await;
+    let no_password = open(adapter, server.address());
+    let future_password = open(adapter, format_args!(":soon@{}", server.address()));
+    for node in [&no_password, &future_password, &no_password, &future_password] {
+        assert_acquire_fails(&**node, "a", SOON, BackendErrorKind::Rejected).await;
     }
     server.set_password("soon");
-    assert_eq!(acquire(&*early, "a", SOON).await.unwrap(), AcquireReply::Granted);
-    fails_as(&*without, "a", SOON, BackendErrorKind::Rejected).await;
+    assert_eq!(acquire(&*future_password, "a", SOON).await.unwrap(), AcquireReply::Granted);
+    assert_acquire_fails(&*no_password, "a", SOON, BackendErrorKind::Rejected).await;
     server.set_password("");
-    assert_eq!(acquire(&*without, "a", SOON).await.unwrap(), AcquireReply::Granted);
+    assert_eq!(acquire(&*no_password, "a", SOON).await.unwrap(), AcquireReply::Granted);
 }
 
+/// Also checks that one unresponsive node out of three does not slow down a lock manager.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_to_a_listener_that_never_answers_ends_by_its_timeout(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn requests_to_an_unresponsive_listener_time_out(#[values(RedisRs, Fred)] adapter: Adapter) {
     let unaccepted = ReservedPort::new().listen();
-    ends_by_its_timeout(&*open(adapter, unaccepted.local_addr().unwrap())).await;
+    assert_times_out(&*open(adapter, unaccepted.local_addr().unwrap())).await;
     let (full, _listener) = black_hole().await;
-    ends_by_its_timeout(&*open(adapter, full)).await;
+    assert_times_out(&*open(adapter, full)).await;
     let silent = silent_listener();
-    ends_by_its_timeout(&*open(adapter, silent)).await;
+    assert_times_out(&*open(adapter, silent)).await;
 
     let servers = Server::start_some(2);
     let nodes = [silent.to_string(), servers[0].address(), servers[1].address()];
     let nodes = nodes.map(|address| open(adapter, address));
     let redlock = Redlock::builder(TokioRuntime::current()).nodes(nodes).node_timeout(TTL).build().unwrap();
     let start = Instant::now();
-    works(&redlock, &servers).await;
-    assert!(start.elapsed() < TTL / 2, "less than a node timeout for all steps, not {:?}", start.elapsed());
+    assert_locking_works(&redlock, &servers).await;
+    assert!(
+        start.elapsed() < TTL / 2,
+        "locking waited for the unresponsive node and took {:?}",
+        start.elapsed()
+    );
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_timeout_of_a_request_is_kept_be_it_long_or_short(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn long_and_short_request_timeouts_are_honored(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let node = open(adapter, server.address());
     assert_eq!(acquire(&*node, "a", Duration::MAX).await.unwrap(), AcquireReply::Granted);
-    // Longer than redis-rs waits by default.
+    // Pause the server for longer than the default response timeout of redis-rs, which is 500 ms.
     server.command::<()>(&["CLIENT", "PAUSE", "900", "ALL"]);
     assert_eq!(acquire(&*node, "a", SOON).await.unwrap(), AcquireReply::Granted);
     server.pause();
-    ends_by_its_timeout(&*node).await;
+    assert_times_out(&*node).await;
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_node_closes_its_connection(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn dropping_the_last_node_handle_closes_the_connection(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let node = open(adapter, server.address());
     assert_eq!(acquire(&*node, "a", SOON).await.unwrap(), AcquireReply::Granted);
@@ -232,12 +248,14 @@ async fn a_dropped_node_closes_its_connection(#[values(RedisRs, Fred)] adapter: 
     assert!(eventually(SOON, || server.clients().is_empty()).await, "{:?}", server.clients());
 }
 
-/// A socket that only the other side has closed takes a descriptor here, and a connection there.
-pub(crate) async fn is_closed_with_the_server(node: &dyn LockBackend, server: &Server) {
+/// Asserts that `node` closes its socket after the server closes the connection. A half-closed socket would
+/// waste a file descriptor on the client and a connection on the server's side.
+pub(crate) async fn assert_closes_after_server(node: &dyn LockBackend, server: &Server) {
     acquire(node, "a", SOON).await.unwrap();
     server.command::<()>(&["CLIENT", "KILL", "TYPE", "normal"]);
-    // So long that the end has arrived here.
+    // Give the server's FIN packet time to reach the client's socket.
     tokio::time::sleep(SHORT).await;
+    // In `/proc/net/tcp`, the remote port is followed by the socket's state, and 08 means `CLOSE_WAIT`.
     let half_closed = format!(":{:04X} 08 ", server.port());
     let is_closed = || !fs::read_to_string("/proc/net/tcp").unwrap().contains(&half_closed);
     assert!(eventually(SOON, is_closed).await);
@@ -245,14 +263,14 @@ pub(crate) async fn is_closed_with_the_server(node: &dyn LockBackend, server: &S
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_is_closed_when_the_server_closes_it(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn client_closes_its_socket_when_the_server_disconnects(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
-    is_closed_with_the_server(&*adapter.open(&server.url()), &server).await;
+    assert_closes_after_server(&*adapter.open(&server.url()), &server).await;
 }
 
-/// fred looks every host up on one of them.
+/// This test covers only redis-rs, because fred always resolves host names on tokio's blocking threads.
 #[test]
-fn a_host_is_found_while_all_blocking_threads_of_the_runtime_are_at_work() {
+fn host_lookup_works_while_all_blocking_threads_are_busy() {
     let server = Server::start();
     let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
     runtime.unwrap().block_on(async {
@@ -267,7 +285,7 @@ fn a_host_is_found_while_all_blocking_threads_of_the_runtime_are_at_work() {
 }
 
 #[rstest]
-fn a_runtime_without_network_is_named_as_the_reason(#[values(RedisRs, Fred)] adapter: Adapter) {
+fn runtime_without_io_fails_with_a_hint_to_enable_io(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let refused = runtime.block_on(async {
@@ -276,15 +294,16 @@ fn a_runtime_without_network_is_named_as_the_reason(#[values(RedisRs, Fred)] ada
     assert!(matches!(refused, Error::Rejected(_)) && refused.to_string().contains("enable_io"), "{refused}");
 }
 
-/// Checks all sockets of this process that lead to a port.
+/// Asserts that every socket of this process that is connected to `port` has `TCP_NODELAY`, TCP keepalive and
+/// a `TCP_USER_TIMEOUT` of 2.5 s.
 pub(crate) fn assert_options_for_locks(port: u16) {
-    let ourselves = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
+    let this_process = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
     let descriptors = fs::read_dir("/proc/self/fd").unwrap();
     let numbers = descriptors.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let sockets = numbers.filter_map(|number: i32| {
-        let copy = pidfd_getfd(&ourselves, number, PidfdGetfdFlags::empty()).ok()?;
-        let leads_there = SockRef::from(&copy).peer_addr().ok()?.as_socket()?.port() == port;
-        leads_there.then_some(copy)
+        let copy = pidfd_getfd(&this_process, number, PidfdGetfdFlags::empty()).ok()?;
+        let is_connected_to_port = SockRef::from(&copy).peer_addr().ok()?.as_socket()?.port() == port;
+        is_connected_to_port.then_some(copy)
     });
     let sockets: Vec<OwnedFd> = sockets.collect();
     assert!(!sockets.is_empty());
@@ -295,9 +314,9 @@ pub(crate) fn assert_options_for_locks(port: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sockets_have_the_options_that_a_lock_needs_by_url_and_by_client() {
+async fn tcp_options_are_set_for_nodes_from_urls_and_clients() {
     let server = Server::start();
-    // Nobody else connects to it.
+    // Connect through a proxy, so that the only sockets connected to its port belong to the nodes under test.
     let proxy = proxy_to(&server);
     let url = proxy.url();
     let nodes: [Arc<dyn LockBackend>; 4] = [

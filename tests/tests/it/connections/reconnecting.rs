@@ -1,4 +1,6 @@
-//! When a node's connection is replaced, and how often a new one is made, with both adapters.
+//! Tests of when a node replaces its connection, and how often it reconnects. Proxies and fake servers make
+//! connections hang, close or respond slowly, and the tests count the connections that the node opens. Every
+//! test covers both redis-rs and fred.
 
 use std::{
     sync::{
@@ -22,8 +24,8 @@ use redlock_tests::{
 
 use crate::connections::requests::{self, TTL, proxy_to};
 
-/// Seconds, not forever.
-const BOUND: Duration = Duration::from_secs(5);
+/// The time limit for a node to recover. A node replaces an unresponsive connection after about 2 s.
+const RECOVERY_LIMIT: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_millis(50);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 
@@ -32,7 +34,7 @@ async fn acquire(node: &dyn LockBackend, timeout: Duration) -> Result<Vote, Back
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_swallows_everything_is_replaced_after_seconds() {
+async fn unresponsive_connection_is_replaced_within_seconds() {
     for adapter in ADAPTERS {
         let server = Server::start();
         let proxy = proxy_to(&server);
@@ -40,37 +42,38 @@ async fn a_connection_that_swallows_everything_is_replaced_after_seconds() {
         assert_eq!(acquire(&*node, TTL).await, Ok(Vote::Granted));
         assert_eq!(proxy.connections(), 1);
 
-        proxy.swallow();
+        proxy.blackhole();
         let start = Instant::now();
-        let mut asked = 0;
-        // 500 requests a second, none of which waits for another.
+        let mut sent = 0;
+        // Send about 500 requests per second, each in its own task, until one of them gets a reply.
         let answered = Arc::new(AtomicUsize::new(0));
-        while answered.load(Ordering::Relaxed) == 0 && start.elapsed() < BOUND {
+        while answered.load(Ordering::Relaxed) == 0 && start.elapsed() < RECOVERY_LIMIT {
             let (node, answered) = (node.clone(), answered.clone());
             tokio::spawn(async move {
                 if acquire(&*node, TIMEOUT).await.is_ok() {
                     answered.fetch_add(1, Ordering::Relaxed);
                 }
             });
-            asked += 1;
+            sent += 1;
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
         let took = start.elapsed();
-        assert!(answered.load(Ordering::Relaxed) > 0, "{adapter:?}: not used again after {took:?}");
-        assert!(asked > 100, "{asked} requests");
+        assert!(answered.load(Ordering::Relaxed) > 0, "{adapter:?}: no request succeeded within {took:?}");
+        assert!(sent > 100, "{sent} requests");
         assert_eq!(proxy.connections(), 2, "{adapter:?}");
     }
 }
 
-/// A function is frozen, or the only thread of a runtime is busy, while the servers close its connections.
+/// The servers close the connections while the client cannot notice, as happens when a serverless function is
+/// frozen or the runtime's only thread is busy.
 #[tokio::test]
-async fn the_next_call_works_whatever_became_of_its_connections_meanwhile() {
+async fn calls_succeed_after_connections_close_while_the_runtime_is_blocked() {
     for adapter in ADAPTERS {
         let servers = Server::start_some(3);
         let redlock = adapter.manager(&servers).build().unwrap();
         let close_all = || {
             let close = |server: &&Server| server.command::<u64>(&["CLIENT", "KILL", "TYPE", "normal"]) > 0;
-            // The last call may not have waited for the third one.
+            // A call returns once a quorum has replied, so the third connection may not be open yet.
             assert!(servers.iter().filter(close).count() >= 2);
             thread::sleep(TIMEOUT);
         };
@@ -83,23 +86,24 @@ async fn the_next_call_works_whatever_became_of_its_connections_meanwhile() {
         close_all();
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released, "{adapter:?}");
         let is_gone = || everywhere(&servers, "a", None);
-        assert!(eventually(BOUND, is_gone).await, "{adapter:?}: the key stays");
+        assert!(eventually(RECOVERY_LIMIT, is_gone).await, "{adapter:?}: the key was not deleted");
     }
 }
 
-/// They have lost the scripts that the node sends by their hashes.
+/// A server with persistence keeps its keys across a restart but loses its cached scripts, so `EVALSHA` with
+/// a previously valid hash would fail.
 #[tokio::test]
-async fn the_next_call_works_after_the_servers_have_restarted_with_their_data() {
+async fn calls_succeed_after_a_restart_clears_the_script_cache() {
     for adapter in ADAPTERS {
         let mut servers = [Server::start_durable()];
-        let redlock = adapter.manager(&servers).node_timeout(BOUND).build().unwrap();
+        let redlock = adapter.manager(&servers).node_timeout(RECOVERY_LIMIT).build().unwrap();
         for shared in [false, true] {
             let lock = async |name: &str| {
                 let request = redlock.try_lock(name, TTL);
                 let lock = if shared { request.shared().await } else { request.fenced().await };
                 lock.unwrap_or_else(|error| panic!("{adapter:?}, shared: {shared}: {error}"))
             };
-            // Once a connection has sent each script, it sends their hashes.
+            // Run each script once before the restart, so that the node switches to sending only its hash.
             let mut restart = async || {
                 let mut warm = lock("warm").await;
                 warm.extend(2 * TTL).await.unwrap();
@@ -116,37 +120,39 @@ async fn the_next_call_works_after_the_servers_have_restarted_with_their_data() 
     }
 }
 
-/// A request over the old one gets its error then. Those that wait for the new one keep waiting for it.
+/// An unresponsive connection breaks while its replacement is still being opened. The request on the old
+/// connection must fail, but a request that is waiting for the new connection must keep waiting and succeed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_connection_may_break_while_the_next_one_is_being_made() {
+async fn old_connection_breaking_does_not_disturb_the_reconnection() {
     for adapter in ADAPTERS {
-        let (hangs, breaks, greets) = (flag(false), flag(false), flag(true));
-        let server = Fake::start_with_greeting(wait_for(greets.clone(), Reply::Nothing), {
-            let (hangs, hang) = (hangs.clone(), wait_for(breaks.clone(), Reply::Close));
+        let (hang_next_request, close_connection, allow_handshake) = (flag(false), flag(false), flag(true));
+        let server = Fake::start_with_greeting(reply_when_set(allow_handshake.clone(), Reply::Nothing), {
+            let (hang_next_request, hang) =
+                (hang_next_request.clone(), reply_when_set(close_connection.clone(), Reply::Close));
             move |command| {
-                let is_first = command.is_request() && hangs.swap(false, Ordering::Relaxed);
+                let is_first = command.is_lock_request() && hang_next_request.swap(false, Ordering::Relaxed);
                 if is_first { hang() } else { Reply::usual(command) }
             }
         });
         let node = adapter.open(&server.url());
         assert_eq!(acquire(&*node, TTL).await, Ok(Vote::Granted));
-        greets.store(false, Ordering::Relaxed);
-        hangs.store(true, Ordering::Relaxed);
-        let ask = || {
+        allow_handshake.store(false, Ordering::Relaxed);
+        hang_next_request.store(true, Ordering::Relaxed);
+        let spawn_acquire = || {
             let node = node.clone();
             tokio::spawn(async move { acquire(&*node, TTL).await })
         };
-        let old = ask();
+        let old = spawn_acquire();
         let start = Instant::now();
-        while server.connections() == 1 && start.elapsed() < BOUND {
+        while server.connections() == 1 && start.elapsed() < RECOVERY_LIMIT {
             assert!(acquire(&*node, TIMEOUT).await.is_err());
         }
-        let new = ask();
-        // So long that it waits for the connection.
+        let new = spawn_acquire();
+        // Give the new request time to start waiting for the new connection.
         tokio::time::sleep(TIMEOUT).await;
-        breaks.store(true, Ordering::Relaxed);
+        close_connection.store(true, Ordering::Relaxed);
         assert_eq!(old.await.unwrap(), Err(BackendErrorKind::Indeterminate), "{adapter:?}");
-        greets.store(true, Ordering::Relaxed);
+        allow_handshake.store(true, Ordering::Relaxed);
         assert_eq!(new.await.unwrap(), Ok(Vote::Granted), "{adapter:?}");
         assert_eq!(server.connections(), 2, "{adapter:?}");
     }
@@ -158,40 +164,42 @@ fn flag(set: bool) -> Flag {
     Arc::new(AtomicBool::new(set))
 }
 
-/// A server's reply, which it sends once the flag is set. It ends by itself, as its thread does.
-fn wait_for(flag: Flag, reply: Reply) -> impl Fn() -> Reply {
+/// Returns a callback for a fake server that blocks until `flag` is set and then returns `reply`. The wait
+/// has a time limit, so that the server's thread ends even if the test fails.
+fn reply_when_set(flag: Flag, reply: Reply) -> impl Fn() -> Reply {
     move || {
         let start = Instant::now();
-        while !flag.load(Ordering::Relaxed) && start.elapsed() < 2 * BOUND {
+        while !flag.load(Ordering::Relaxed) && start.elapsed() < 2 * RECOVERY_LIMIT {
             thread::sleep(Duration::from_millis(1));
         }
         reply.clone()
     }
 }
 
-/// Behind an address that leads elsewhere by now, it may do so for ever.
+/// The address may point to a different server by now, while the old server keeps replying `LOADING` forever.
+/// Only a new connection can reach the healthy server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_to_a_server_that_only_loads_is_replaced_after_seconds() {
+async fn persistent_loading_errors_cause_a_reconnect_within_seconds() {
     for adapter in ADAPTERS {
-        let loads = Arc::new(AtomicBool::new(false));
-        let (greeted, asked) = (loads.clone(), loads.clone());
+        let is_loading = Arc::new(AtomicBool::new(false));
+        let (loading_on_connect, loading_on_request) = (is_loading.clone(), is_loading.clone());
         let greet = move || {
-            greeted.store(false, Ordering::Relaxed);
+            loading_on_connect.store(false, Ordering::Relaxed);
             Reply::Nothing
         };
         let server = Fake::start_with_greeting(greet, move |command| {
-            if command.is_request() && asked.load(Ordering::Relaxed) {
+            if command.is_lock_request() && loading_on_request.load(Ordering::Relaxed) {
                 return Reply::say("-LOADING Redis is loading the dataset in memory");
             }
             Reply::usual(command)
         });
         let node = adapter.open(&server.url());
         assert_eq!(acquire(&*node, TTL).await, Ok(Vote::Granted));
-        loads.store(true, Ordering::Relaxed);
+        is_loading.store(true, Ordering::Relaxed);
         let start = Instant::now();
         while let Err(kind) = acquire(&*node, TTL).await {
             assert_eq!(kind, BackendErrorKind::Transient, "{adapter:?}");
-            assert!(start.elapsed() < BOUND, "{adapter:?}: never replaced");
+            assert!(start.elapsed() < RECOVERY_LIMIT, "{adapter:?}: the connection was never replaced");
             tokio::time::sleep(TIMEOUT).await;
         }
         assert_eq!(server.connections(), 2, "{adapter:?}");
@@ -199,44 +207,50 @@ async fn a_connection_to_a_server_that_only_loads_is_replaced_after_seconds() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_answers_nothing_or_logins_alone_has_no_more_than_two_connections() {
+async fn node_keeps_at_most_two_connections_to_an_unresponsive_server() {
     let cases = ADAPTERS.map(|adapter| [(adapter, true), (adapter, false)]).concat();
-    join_all(cases.into_iter().map(|(adapter, logins)| async move {
+    join_all(cases.into_iter().map(|(adapter, answers_handshake)| async move {
         let server = Server::start();
         let proxy = proxy_to(&server);
-        if logins {
-            // Scripts and writes wait.
+        if answers_handshake {
+            // The server still answers the handshake, but blocks all scripts and writes.
             server.command::<()>(&["CLIENT", "PAUSE", "600000", "WRITE"]);
         } else {
-            proxy.swallow_first(usize::MAX);
+            proxy.blackhole_first(usize::MAX);
         }
         let node = adapter.open(&proxy.url());
         let start = Instant::now();
         while proxy.connections() < 4 {
             assert_eq!(acquire(&*node, TIMEOUT).await, Err(BackendErrorKind::Indeterminate));
-            assert!(start.elapsed() < 10 * BOUND, "{adapter:?}: never replaced");
+            assert!(start.elapsed() < 10 * RECOVERY_LIMIT, "{adapter:?}: the connection was never replaced");
         }
         let clients = || server.clients();
-        assert!(eventually(BOUND, || clients().len() <= 2).await, "{adapter:?}, {logins}: {:?}", clients());
+        assert!(
+            eventually(RECOVERY_LIMIT, || clients().len() <= 2).await,
+            "{adapter:?}, {answers_handshake}: {:?}",
+            clients()
+        );
     }))
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_its_caller_drops_is_no_sign_of_a_lost_connection() {
+async fn cancelled_request_does_not_cause_a_reconnect() {
     for adapter in ADAPTERS {
         let server = Fake::start(Reply::usual);
         let node = adapter.open(&server.url());
         assert_eq!(acquire(&*node, TTL).await, Ok(Vote::Granted));
-        // On a busy machine, its reply may be there at the first poll. So it has to be a right one.
+        // Start a request and cancel it. On a busy machine the reply may already be there at the first poll,
+        // so the fake server must send a valid reply.
         let _ = poll_once(&mut Box::pin(acquire(&*node, TTL))).await;
+        // Wait longer than the 2 s after which a node replaces a connection that it considers unresponsive.
         tokio::time::sleep(Duration::from_millis(2_100)).await;
         assert_eq!(acquire(&*node, TTL).await, Ok(Vote::Granted));
         assert_eq!(server.connections(), 1, "{adapter:?}");
     }
 }
 
-/// When a server closes a connection.
+/// The point at which the fake server closes each connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Closes {
     AtOnce,
@@ -244,7 +258,7 @@ enum Closes {
     AfterEachReply,
 }
 
-fn closing(closes: Closes) -> Fake {
+fn closing_server(closes: Closes) -> Fake {
     let greet = move || if closes == Closes::AtOnce { Reply::Close } else { Reply::Nothing };
     Fake::start_with_greeting(greet, move |command| match &*command.words[0] {
         "EVAL" if closes == Closes::AfterEachReply => Reply::SayAndClose(":1".to_owned()),
@@ -254,21 +268,22 @@ fn closing(closes: Closes) -> Fake {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_closes_its_connections_is_connected_to_at_a_bounded_rate() {
+async fn reconnects_are_rate_limited_when_the_server_keeps_disconnecting() {
     let mut tasks = Vec::new();
     let mut servers = Vec::new();
     let end = Instant::now() + Duration::from_secs(5);
     for adapter in ADAPTERS {
         for closes in [Closes::AtOnce, Closes::AfterTheHandshake, Closes::AfterEachReply] {
-            let server = Arc::new(closing(closes));
+            let server = Arc::new(closing_server(closes));
             let node = adapter.open(&server.url());
             servers.push((adapter, closes, server.clone()));
             for _ in 0..TASKS {
                 let (node, server) = (node.clone(), server.clone());
                 tasks.push(tokio::spawn(async move {
-                    // With so many tasks, a busy machine may need longer until it connects again.
-                    let goes_on = || Instant::now() < end || server.connections() < 2;
-                    while goes_on() && Instant::now() < end + 10 * BOUND {
+                    // Continue past `end` until the node has reconnected at least once, which can take longer
+                    // on a busy machine with this many tasks.
+                    let should_continue = || Instant::now() < end || server.connections() < 2;
+                    while should_continue() && Instant::now() < end + 10 * RECOVERY_LIMIT {
                         let _ = acquire(&*node, 4 * TIMEOUT).await;
                     }
                 }));
@@ -284,26 +299,29 @@ async fn a_server_that_closes_its_connections_is_connected_to_at_a_bounded_rate(
     }
 }
 
-/// How many tasks send requests to one node.
+/// The number of tasks that send requests to each node concurrently.
 const TASKS: usize = 1_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_first_attempt_of_a_process_has_time_to_connect_over_a_long_line() {
+async fn first_attempt_gets_extra_time_to_connect_over_a_slow_network() {
     for adapter in ADAPTERS {
         let servers = Server::start_some(3);
         let proxies: Vec<_> = servers.iter().map(proxy_to).collect();
         proxies.iter().for_each(|proxy| proxy.delay_replies(Duration::from_millis(300)));
         let redlock = adapter.manager_of(proxies.iter().map(|proxy| proxy.url())).build().unwrap();
-        // Later, a node has half a second for each request.
+        // With this TTL, the node timeout is normally 500 ms, which is too short for the handshake plus the
+        // request.
         let lock = redlock.try_lock("a", Duration::from_secs(10)).await;
         assert!(lock.is_ok(), "{adapter:?}: {lock:?}");
     }
 }
 
-/// The attempt that is under way goes on while others begin: the next one would take as long.
+/// A slow connection attempt must continue in the background after requests stop waiting for it. Starting
+/// over would never succeed, because every new attempt would be just as slow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_may_take_longer_than_requests_wait_for_it() {
-    // A login is one trip of redis-rs, and several of fred. Requests wait for two seconds.
+async fn slow_handshake_completes_after_waiting_requests_time_out() {
+    // Requests wait 2 s for a connection, and these delays make the handshake take longer. The handshake
+    // needs one round trip with redis-rs and several with fred.
     join_all([(Adapter::RedisRs, 2_200), (Adapter::Fred, 1_000)].map(async |(adapter, delay)| {
         let server = Server::start();
         let proxy = proxy_to(&server);
@@ -315,9 +333,10 @@ async fn a_connection_may_take_longer_than_requests_wait_for_it() {
     .await;
 }
 
-/// At first each server of a Cluster has a second, as one that hangs must not keep the others from serving.
+/// A node initially allows 1 s to connect to each server of a Cluster, so that one hanging server does not
+/// block the others. If all servers are slower than that, the node must allow more time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_to_a_cluster_may_take_longer_than_a_second() {
+async fn cluster_connects_even_if_handshakes_take_over_a_second() {
     let (_cluster, proxies) = Cluster::start_behind_proxies(2, &[]);
     proxies.iter().for_each(|proxy| proxy.delay_logins(Duration::from_millis(1_500)));
     let url = proxies[0].url();

@@ -1,5 +1,6 @@
-//! Servers and proxies that refuse a connection: with an error, or by closing it at a command that no lock
-//! needs.
+//! Tests of servers and proxies that refuse a connection. Some send an error as soon as the client connects
+//! or authenticates, and the client must report that error with the right kind. Others close the connection
+//! when they receive a command such as `INFO`, which locking does not depend on.
 
 use std::{io::Read, net::TcpStream, time::Duration};
 
@@ -27,59 +28,60 @@ async fn acquire(node: &dyn LockBackend) -> Result<Vote, BackendError> {
     node.acquire(Acquire::new(&Resources::from("a"), &token, TTL, SOON)).await
 }
 
-/// The end of a URL that makes both a login and a choice of the database necessary.
-fn with_login(server: &Fake) -> String {
+/// Returns a URL for `server` that makes the client send both `AUTH` and `SELECT` when it connects.
+fn url_with_password_and_database(server: &Fake) -> String {
     format!("redis://:secret@{}/3", server.address())
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_room_for_a_client_is_reported_and_is_used_once_there_is_room(
+async fn maxclients_error_is_transient_and_clears_when_clients_disconnect(
     #[values(RedisRs, Fred)] adapter: Adapter,
     #[values("", ":secret@")] login: &str,
 ) {
-    let room = ["--maxclients", "8"];
+    let client_limit = ["--maxclients", "8"];
     let server = match login {
-        "" => Server::start_with(&room),
-        _ => Server::start_with_password_and("secret", &room),
+        "" => Server::start_with(&client_limit),
+        _ => Server::start_with_password_and("secret", &client_limit),
     };
     let proxy = proxy_to(&server);
     proxy.delay_replies(Duration::from_millis(50));
-    // One of our clients at a time is refused once all places are taken.
-    let mut taken = Vec::new();
+    // Open idle connections until the server reaches `maxclients`. The server sends an error to the first
+    // connection over the limit, so a successful read means that the server is full.
+    let mut idle_clients = Vec::new();
     loop {
         let mut client = TcpStream::connect(server.address()).expect("a server that listens");
         client.set_read_timeout(Some(Duration::from_millis(100))).expect("a socket option");
         if client.read_exact(&mut [0]).is_ok() {
             break;
         }
-        taken.push(client);
+        idle_clients.push(client);
     }
     let node = adapter.open(&format!("redis://{login}127.0.0.1:{}", proxy.port()));
     for _ in 0..2 {
-        let error = acquire(&*node).await.expect_err("no room");
+        let error = acquire(&*node).await.expect_err("the server has reached maxclients");
         assert_eq!((error.kind(), error.message()), (Transient, "ERR max number of clients reached"));
     }
-    drop(taken);
-    let works = async {
+    drop(idle_clients);
+    let retry_until_accepted = async {
         while acquire(&*node).await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(SOON, works).await.expect("there is room now");
+    tokio::time::timeout(SOON, retry_until_accepted).await.expect("the server should accept clients again");
     assert!(eventually(SOON, || server.get("a").is_some()).await);
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_greeting_that_refuses_is_reported_with_its_text(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn error_sent_on_connect_is_reported_with_its_message(#[values(RedisRs, Fred)] adapter: Adapter) {
     for line in [
         "ERR max number of clients reached",
         "DENIED Redis is running in protected mode because protected mode is enabled",
     ] {
         let greet = move || Reply::SayAndClose(format!("-{line}"));
         let server = Fake::start_with_greeting(greet, |_| Reply::Close);
-        for url in [server.url(), with_login(&server)] {
+        for url in [server.url(), url_with_password_and_database(&server)] {
             let node = adapter.open(&url);
             for _ in 0..3 {
                 let error = acquire(&*node).await.expect_err(line);
@@ -91,9 +93,9 @@ async fn a_greeting_that_refuses_is_reported_with_its_text(#[values(RedisRs, Fre
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_login_that_is_certain_to_fail_again_is_rejected(
+async fn handshake_errors_are_transient_unless_certain_to_recur(
     #[values(RedisRs, Fred)] adapter: Adapter,
-    #[values("AUTH", "SELECT")] refused: &'static str,
+    #[values("AUTH", "SELECT")] failing_command: &'static str,
 ) {
     for (line, kind) in [
         ("LOADING Redis is loading the dataset in memory", Transient),
@@ -110,16 +112,17 @@ async fn only_a_login_that_is_certain_to_fail_again_is_rejected(
         ("ERR DB index is out of range", Rejected),
     ] {
         let server = Fake::start(move |command| match &command.words[0] {
-            word if word == refused => Reply::say(format!("-{line}")),
+            word if word == failing_command => Reply::say(format!("-{line}")),
             _ => Reply::usual(command),
         });
-        let error = acquire(&*adapter.open(&with_login(&server))).await.expect_err(line);
-        assert_eq!((error.kind(), error.message()), (kind, line), "{refused}");
+        let error = acquire(&*adapter.open(&url_with_password_and_database(&server))).await.expect_err(line);
+        assert_eq!((error.kind(), error.message()), (kind, line), "{failing_command}");
     }
 }
 
-/// Closes the connection at informational commands and at those that not every proxy knows.
-fn without_looking_around() -> Fake {
+/// Starts a fake proxy that closes the connection when it receives `CLIENT`, `INFO` or `HELLO`. Not every
+/// real proxy supports these commands.
+fn restrictive_proxy() -> Fake {
     Fake::start(|command: &Command| match &*command.words[0] {
         "CLIENT" | "INFO" | "HELLO" => Reply::Close,
         _ => Reply::usual(command),
@@ -127,23 +130,31 @@ fn without_looking_around() -> Fake {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proxy_that_closes_at_client_or_info_is_locked_through() {
-    let server = without_looking_around();
-    for url in [server.url(), with_login(&server)] {
+async fn locking_works_through_a_proxy_without_client_or_info_commands() {
+    let server = restrictive_proxy();
+    for url in [server.url(), url_with_password_and_database(&server)] {
         let node = RedisRs.open(&url);
-        assert_eq!(acquire(&*node).await.expect("a lock"), Vote::Granted, "{url}");
+        assert_eq!(
+            acquire(&*node).await.expect("the request should pass through the proxy"),
+            Vote::Granted,
+            "{url}"
+        );
     }
     assert_eq!(server.connections(), 2);
 }
 
 #[test]
-fn a_proxy_that_closes_at_client_or_info_is_locked_through_by_the_command_and_under_smol() {
-    let server = without_looking_around();
-    let node = RedisRs.open(&with_login(&server));
-    assert_eq!(smol::block_on(acquire(&*node)).expect("a lock"), Vote::Granted);
+fn cli_and_smol_work_through_a_proxy_without_client_or_info_commands() {
+    let server = restrictive_proxy();
+    let node = RedisRs.open(&url_with_password_and_database(&server));
+    assert_eq!(
+        smol::block_on(acquire(&*node)).expect("the request should pass through the proxy"),
+        Vote::Granted
+    );
 
-    let line = CommandLine::bare("run x").variable("REDLOCK_NODES", &with_login(&server));
-    let ended = line.script("true").finish();
-    assert_eq!((ended.code, ended.err.as_str()), (0, ""));
+    let line = CommandLine::without_nodes("run x")
+        .variable("REDLOCK_NODES", &url_with_password_and_database(&server));
+    let output = line.script("true").finish();
+    assert_eq!((output.code, output.err.as_str()), (0, ""));
     assert_eq!(server.connections(), 2);
 }

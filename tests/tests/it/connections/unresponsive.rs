@@ -1,11 +1,12 @@
-//! Listeners that accept and never reply, or that do not even accept.
+//! TCP listeners that simulate an unresponsive server, for tests of timeouts. One accepts connections but
+//! never replies, and the other never completes the TCP handshake.
 
 use std::{io::Read, net::SocketAddr, thread, time::Duration};
 
 use redlock_tests::server::ReservedPort;
 use tokio::net::{TcpSocket, TcpStream};
 
-/// The address of a listener that reads every request and never replies.
+/// Starts a listener that reads every request and never replies, and returns its address.
 pub(crate) fn silent_listener() -> SocketAddr {
     let listener = ReservedPort::new().listen();
     let address = listener.local_addr().expect("a bound address");
@@ -17,7 +18,8 @@ pub(crate) fn silent_listener() -> SocketAddr {
     address
 }
 
-/// A listener whose queue is full, so that the kernel drops every further connection request.
+/// Starts a listener and fills its accept queue, so that the kernel drops all further connection attempts.
+/// Returns the address and a guard that keeps the listener and its queued connections open.
 pub(crate) async fn black_hole() -> (SocketAddr, impl Sized) {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind(([127, 0, 0, 1], 0).into()).expect("a loopback port");

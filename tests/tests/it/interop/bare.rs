@@ -1,4 +1,5 @@
-//! The other client is a handful of commands written by hand.
+//! Runs the interoperability scenarios against a minimal Redlock client that uses plain Redis commands. The
+//! client acquires with `SET NX PX`, and extends and releases with scripts that first compare the lock token.
 
 use std::{
     collections::HashMap,
@@ -13,25 +14,26 @@ use redis::{Script, aio::MultiplexedConnection};
 use redlock_redis_rs::async_trait;
 use redlock_tests::server::Server;
 
-use crate::interop::{Other, respects_and_is_respected};
+use crate::interop::{OtherClient, interop_tests};
 
-struct Bare {
+struct MinimalClient {
     nodes: Vec<MultiplexedConnection>,
-    /// The locks held: their names and tokens.
+    /// The resource names and lock token of each held lock, by lock ID.
     held: Mutex<HashMap<u64, (Vec<String>, String)>>,
-    last: AtomicU64,
+    next_id: AtomicU64,
 }
 
-impl Bare {
+impl MinimalClient {
     async fn connect(servers: &[Server]) -> Self {
         let mut nodes = Vec::new();
         for server in servers {
-            nodes.push(server.patient_connection().await);
+            nodes.push(server.connection_without_timeouts().await);
         }
-        Self { nodes, held: Mutex::default(), last: AtomicU64::new(0) }
+        Self { nodes, held: Mutex::default(), next_id: AtomicU64::new(0) }
     }
 
-    /// Whether a quorum reports that the script changed every key.
+    /// Runs `script` for each key in `names` on every server. Returns `true` if it succeeded for all keys on
+    /// a majority of the servers.
     async fn run(&self, script: &str, names: &[String], token: &str, ttl: Duration) -> bool {
         let mut votes = 0;
         for node in &self.nodes {
@@ -49,9 +51,9 @@ impl Bare {
 }
 
 #[async_trait]
-impl Other for Bare {
+impl OtherClient for MinimalClient {
     async fn lock(&self, resources: &[&str], ttl: Duration) -> Option<u64> {
-        let number = self.last.fetch_add(1, Ordering::SeqCst);
+        let number = self.next_id.fetch_add(1, Ordering::SeqCst);
         let token = format!("bare client, lock {number}");
         let mut votes = 0;
         for node in &self.nodes {
@@ -84,7 +86,7 @@ impl Other for Bare {
     }
 }
 
-respects_and_is_respected!(Bare::connect);
+interop_tests!(MinimalClient::connect);
 
 const EXTEND: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) else return 0 end";
 const RELEASE: &str =

@@ -1,4 +1,5 @@
-//! The other client is the crate `rslock`.
+//! Runs the interoperability scenarios against the `rslock` crate. Additional tests cover where `rslock`
+//! differs from this library: multiple resource names, dropped guards and binary lock tokens.
 
 use std::{
     collections::HashMap,
@@ -13,23 +14,23 @@ use redlock_redis_rs::{Error, Inspect, KeyState, LockBackend, RedisBackend, Unlo
 use redlock_tests::server::{Server, eventually};
 use rslock::{Lock, LockManager};
 
-use crate::interop::{Harness, Other, SOON, TTL, respects_and_is_respected, soon};
+use crate::interop::{Harness, OtherClient, SOON, TTL, acquire_ours, interop_tests};
 
 struct Rslock {
     manager: LockManager,
     held: Mutex<HashMap<u64, Vec<Lock>>>,
-    last: AtomicU64,
+    next_id: AtomicU64,
 }
 
 impl Rslock {
     async fn connect(servers: &[Server]) -> Self {
-        Self { manager: manager(servers), held: Mutex::default(), last: AtomicU64::new(0) }
+        Self { manager: manager(servers), held: Mutex::default(), next_id: AtomicU64::new(0) }
     }
 }
 
 #[async_trait]
-impl Other for Rslock {
-    /// One name after the other, as it cannot lock several at once.
+impl OtherClient for Rslock {
+    /// Locks the resources one at a time, because `rslock` cannot lock several keys in one call.
     async fn lock(&self, resources: &[&str], ttl: Duration) -> Option<u64> {
         let mut locks = Vec::new();
         for name in resources {
@@ -43,7 +44,7 @@ impl Other for Rslock {
                 }
             }
         }
-        let number = self.last.fetch_add(1, Ordering::SeqCst);
+        let number = self.next_id.fetch_add(1, Ordering::SeqCst);
         self.held.lock().unwrap().insert(number, locks);
         Some(number)
     }
@@ -69,31 +70,32 @@ impl Other for Rslock {
     }
 }
 
-respects_and_is_respected!(Rslock::connect);
+interop_tests!(Rslock::connect);
 
+/// `rslock` locks `["a", "b"]` as the single key `ab`, so that lock does not exclude our lock on `a` and `b`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn several_names_given_to_it_are_one_key_and_do_not_exclude_ours() {
+async fn rslock_joins_multiple_names_into_one_key() {
     let harness = Harness::start();
     let theirs = manager(&harness.servers);
     let held = theirs.lock(&["a", "b"][..], TTL).await.unwrap();
 
-    let beside = harness.ours().try_lock(["a", "b"], TTL).await.unwrap();
+    let separate_keys = harness.ours().try_lock(["a", "b"], TTL).await.unwrap();
     let refused = harness.ours().try_lock("ab", TTL).await.unwrap_err();
     assert!(matches!(refused, Error::Contended(_)), "{refused}");
-    assert_eq!(beside.unlock().await.unwrap(), UnlockOutcome::Released);
+    assert_eq!(separate_keys.unlock().await.unwrap(), UnlockOutcome::Released);
 
     theirs.unlock(&held).await;
-    assert_eq!(soon(&harness.ours(), "ab").await.unlock().await.unwrap(), UnlockOutcome::Released);
+    assert_eq!(acquire_ours(&harness.ours(), "ab").await.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_waits_for_our_lock_and_gets_it_when_we_release_it() {
+async fn rslock_waits_for_our_lock_and_acquires_it_after_release() {
     let harness = Harness::start();
     let lock = harness.ours().lock("a", TTL).await.unwrap();
     let theirs = manager(&harness.servers);
     let waiting = tokio::spawn(async move { theirs.acquire("a", TTL).await });
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert!(!waiting.is_finished(), "it did not wait");
+    assert!(!waiting.is_finished(), "rslock did not wait for the lock");
 
     let start = Instant::now();
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
@@ -101,15 +103,15 @@ async fn it_waits_for_our_lock_and_gets_it_when_we_release_it() {
     assert!(start.elapsed() < SOON, "{:?}", start.elapsed());
     assert!(matches!(harness.ours().try_lock("a", TTL).await.unwrap_err(), Error::Contended(_)));
     guard.release().await;
-    assert!(harness.has_only("a", None).await);
+    assert!(harness.wait_for_no_other_value("a", None).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_guard_of_theirs_that_is_dropped_is_not_released_and_one_of_ours_is() {
+async fn dropping_releases_our_lock_but_not_an_rslock_guard() {
     let harness = Harness::start();
     let ours = harness.ours();
     drop(ours.lock("a", TTL).await.unwrap());
-    assert!(harness.has_only("a", None).await);
+    assert!(harness.wait_for_no_other_value("a", None).await);
 
     let theirs = manager(&harness.servers);
     drop(theirs.acquire("a", TTL).await.unwrap());
@@ -118,7 +120,7 @@ async fn a_guard_of_theirs_that_is_dropped_is_not_released_and_one_of_ours_is() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn its_binary_tokens_can_be_inspected() {
+async fn inspect_reads_binary_lock_tokens_written_by_rslock() {
     let servers = Server::start_some(3);
     let held = manager(&servers).lock("a", TTL).await.unwrap();
     assert!(eventually(SOON, || servers.iter().all(|server| server.calls("set") > 0)).await);
@@ -130,7 +132,7 @@ async fn its_binary_tokens_can_be_inspected() {
 
 fn manager(servers: &[Server]) -> LockManager {
     let mut manager = LockManager::new(servers.iter().map(Server::url).collect());
-    // For all attempts, not only the first.
+    // The retry count of `rslock` includes the first attempt, so 1 means no retries.
     manager.set_retry(1, Duration::from_millis(20));
     manager
 }

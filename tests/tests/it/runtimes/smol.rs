@@ -1,4 +1,6 @@
-//! Locks on real servers under smol. No thread of these tests is in a tokio runtime.
+//! Tests that locks work on real servers with the smol runtime. The tests run outside any tokio runtime, so a
+//! hidden dependency on tokio makes them fail. The last two tests also start a tokio runtime, to check that
+//! callers on smol keep working when that runtime shuts down or is blocked.
 
 use std::{
     future::IntoFuture,
@@ -18,9 +20,10 @@ use smol::Timer;
 use crate::{cli::process::soon, servers::ordering::Background};
 
 const TTL: Duration = Duration::from_secs(60);
-/// For work in the background.
+/// The time allowed for background work to finish.
 const SOON: Duration = Duration::from_secs(30);
-/// More than a round takes on a busy machine, and less than the node timeout.
+/// The time limit for one operation. It is long enough for a busy machine but shorter than the node timeout,
+/// so an operation that waits for an unresponsive node exceeds it.
 const QUICK: Duration = Duration::from_secs(15);
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -29,24 +32,26 @@ fn manager(servers: &[Server]) -> RedlockBuilder {
     Redlock::builder(SmolRuntime::new()).nodes(servers.iter().map(open))
 }
 
-fn in_quick_time<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
+/// Runs `future` to completion, and asserts that it took less than `QUICK`.
+fn run_quickly<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
     let start = Instant::now();
     let output = smol::block_on(future.into_future());
     assert!(start.elapsed() < QUICK, "{what} took {:?}", start.elapsed());
     output
 }
 
-fn every_step_is_quick(redlock: &Redlock, healthy: &[Server]) {
-    let mut lock = in_quick_time("lock", redlock.try_lock("a", TTL)).unwrap();
-    in_quick_time("extend", lock.extend(2 * TTL)).unwrap();
+/// Asserts that acquiring, extending, failing to acquire and releasing a lock each take less than `QUICK`.
+fn assert_operations_are_quick(redlock: &Redlock, healthy: &[Server]) {
+    let mut lock = run_quickly("lock", redlock.try_lock("a", TTL)).unwrap();
+    run_quickly("extend", lock.extend(2 * TTL)).unwrap();
     assert!(healthy.iter().all(|server| server.ttl("a") > Some(TTL)));
-    assert!(in_quick_time("contend", redlock.try_lock("a", TTL)).is_err());
-    assert_eq!(in_quick_time("unlock", lock.unlock()).unwrap(), UnlockOutcome::Released);
+    assert!(run_quickly("contend", redlock.try_lock("a", TTL)).is_err());
+    assert_eq!(run_quickly("unlock", lock.unlock()).unwrap(), UnlockOutcome::Released);
     assert!(soon(|| everywhere(healthy, "a", None)));
 }
 
 #[test]
-fn locks_are_taken_extended_contended_and_released() {
+fn lock_can_be_acquired_extended_and_released() {
     assert!(tokio::runtime::Handle::try_current().is_err());
     let servers = Server::start_some(3);
     let ours = manager(&servers).build().unwrap();
@@ -65,7 +70,7 @@ fn locks_are_taken_extended_contended_and_released() {
 }
 
 #[test]
-fn a_waiter_gets_the_lock_when_it_is_released() {
+fn waiter_acquires_the_lock_when_it_is_released() {
     let servers = Server::start_some(3);
     let ours = manager(&servers).build().unwrap();
     let theirs = manager(&servers).build().unwrap();
@@ -73,18 +78,19 @@ fn a_waiter_gets_the_lock_when_it_is_released() {
         let lock = ours.lock("a", TTL).await.unwrap();
         let waiter = smol::spawn(theirs.lock("a", TTL).retry_forever().into_future());
         Timer::after(Duration::from_millis(500)).await;
-        assert!(!waiter.is_finished(), "two locks");
+        assert!(!waiter.is_finished(), "the waiter finished while the lock was held");
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         let lock = smol::future::or(async { Some(waiter.await) }, async {
             Timer::after(SOON).await;
             None
         });
-        let lock = lock.await.expect("it waits in vain").unwrap();
+        let lock = lock.await.expect("the waiter acquires the released lock").unwrap();
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     });
 }
 
-/// Each extension comes after a third to a half of the TTL.
+/// The closure runs until the lock has been extended four times. Extensions are between a third and a half of
+/// the TTL apart, so the closure outlasts the original TTL.
 #[test]
 fn using_extends_the_lock_for_longer_than_its_ttl() {
     let servers = Server::start_some(3);
@@ -103,7 +109,7 @@ fn using_extends_the_lock_for_longer_than_its_ttl() {
 }
 
 #[test]
-fn a_stopped_or_killed_node_does_not_slow_a_round_down() {
+fn paused_or_killed_server_does_not_slow_down_operations() {
     for kill in [false, true] {
         let mut servers = Server::start_some(3);
         let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
@@ -114,28 +120,29 @@ fn a_stopped_or_killed_node_does_not_slow_a_round_down() {
         } else {
             servers[0].pause();
         }
-        every_step_is_quick(&redlock, &servers[1..]);
+        assert_operations_are_quick(&redlock, &servers[1..]);
         let unconnected = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
-        every_step_is_quick(&unconnected, &servers[1..]);
+        assert_operations_are_quick(&unconnected, &servers[1..]);
         if kill {
             servers[0].restart();
         } else {
             servers[0].resume();
         }
-        let back = || {
+        let is_used_again = || {
             let lock = smol::block_on(redlock.lock("b", TTL).into_future()).unwrap();
             lock.forget();
             soon(|| servers[0].get("b").is_some())
         };
-        assert!(back(), "not used again");
+        assert!(is_used_again(), "the recovered server did not receive the lock");
     }
 }
 
 #[test]
-fn a_request_that_is_dropped_at_any_await_leaves_no_key() {
+fn cancelled_lock_call_leaves_no_key_behind() {
     let servers = Server::start_some(3);
     for number in 0..50 {
-        // Half of them while the connections are made.
+        // Cancel half of the calls on established connections, and the other half while the manager is still
+        // connecting.
         let redlock = manager(&servers).node_timeout(SOON).build().unwrap();
         smol::block_on(async {
             if number % 2 == 0 {
@@ -150,7 +157,7 @@ fn a_request_that_is_dropped_at_any_await_leaves_no_key() {
 }
 
 #[test]
-fn a_release_stays_behind_its_acquire_while_the_connection_is_made() {
+fn release_never_overtakes_its_acquire_while_connecting() {
     let (server, background) = (Server::start(), Background::default());
     for number in 0..100 {
         let redlock = background.manager(SmolRuntime::new(), RedisBackend::open(server.url()).unwrap());
@@ -163,7 +170,7 @@ fn a_release_stays_behind_its_acquire_while_the_connection_is_made() {
 }
 
 #[test]
-fn a_lock_that_is_dropped_on_another_thread_is_released() {
+fn lock_dropped_on_another_thread_is_released() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     for kept_alive in [false, true] {
@@ -176,7 +183,7 @@ fn a_lock_that_is_dropped_on_another_thread_is_released() {
 }
 
 #[test]
-fn a_node_keeps_working_under_smol_when_the_tokio_runtime_that_it_connected_on_is_gone() {
+fn node_works_on_smol_after_its_tokio_runtime_shuts_down() {
     let server = Server::start();
     let node: std::sync::Arc<dyn LockBackend> =
         std::sync::Arc::new(RedisBackend::open(server.url()).unwrap());
@@ -187,7 +194,8 @@ fn a_node_keeps_working_under_smol_when_the_tokio_runtime_that_it_connected_on_i
     });
     drop(runtime);
     let redlock = Redlock::builder(SmolRuntime::new()).node(node).build().unwrap();
-    let lock = smol::block_on(redlock.try_lock("a", TTL).into_future()).expect("the very first request");
+    let lock =
+        smol::block_on(redlock.try_lock("a", TTL).into_future()).expect("the first attempt on smol succeeds");
     assert_eq!(smol::block_on(lock.unlock()).unwrap(), UnlockOutcome::Released);
 }
 

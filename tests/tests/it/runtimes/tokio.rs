@@ -1,5 +1,8 @@
-//! Lock managers, locks and guards that outlive the tokio runtime on which they were made, or are used while
-//! it stalls.
+//! Tests that lock managers, locks and keep-alive guards do not depend on the tokio runtime on which they
+//! were created. This matters, for example, when tests with separate runtimes share a `static` manager. Most
+//! tests create a manager on one runtime, then shut that runtime down or stall it, and continue on another
+//! runtime or a plain thread. A runtime is stalled if it exists but runs no tasks, either because no thread
+//! is inside its `block_on` or because all of its workers are blocked.
 
 use std::{
     future::IntoFuture,
@@ -25,10 +28,11 @@ const TTL: Duration = Duration::from_secs(60);
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The tolerance for a busy machine.
 const SLACK: Duration = Duration::from_secs(10);
-/// So short that a keep-alive extends during a test, or that a lock without one lapses.
-const SHORT: Duration = Duration::from_secs(3);
-/// More than anything takes here on a busy machine, unless it waits forever.
-const BOUND: Duration = Duration::from_secs(100);
+/// A TTL short enough that, during a test, a lock with a keep-alive is extended and a lock without one
+/// expires.
+const SHORT_TTL: Duration = Duration::from_secs(3);
+/// The time after which a test is considered to hang. No test takes this long, even on a busy machine.
+const TEST_TIMEOUT: Duration = Duration::from_secs(100);
 
 #[derive(Clone, Copy, Debug)]
 enum Nodes {
@@ -36,7 +40,7 @@ enum Nodes {
     Servers,
 }
 
-/// A lock manager that was made, and warmed up, on one runtime.
+/// A lock manager and its three nodes. Depending on `Nodes`, either `memory` or `servers` is empty.
 struct Harness {
     redlock: Redlock,
     memory: Vec<MemoryBackend>,
@@ -44,11 +48,12 @@ struct Harness {
 }
 
 impl Harness {
+    /// Creates the manager inside `runtime`, and uses it once on that runtime.
     fn on(runtime: &Runtime, nodes: Nodes) -> Self {
         let _inside = runtime.enter();
         let harness = Self::new(nodes);
-        // Makes the connections, if the adapter has any.
-        runtime.block_on(harness.locked("warm up"));
+        // With real servers, this first lock opens the connections on `runtime`.
+        runtime.block_on(harness.lock_and_unlock("warm up"));
         harness
     }
 
@@ -78,13 +83,14 @@ impl Harness {
         soon(|| self.is_free(key))
     }
 
-    async fn locked(&self, key: &str) {
+    async fn lock_and_unlock(&self, key: &str) {
         let lock = self.redlock.lock(key, TTL).await.unwrap();
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     }
 
-    /// Every operation of a lock manager.
-    async fn serves(&self) {
+    /// Checks acquiring, retrying, extending, transferring, `using`, expiry and release on drop, all on the
+    /// current runtime.
+    async fn check_all_operations(&self) {
         let redlock = &self.redlock;
         let mut lock = redlock.lock("a", TTL).await.unwrap();
         let contended = redlock.lock("a", TTL).retry_count(1).retry_delay(Duration::from_millis(1)).await;
@@ -96,15 +102,15 @@ impl Harness {
         let taken = redlock.from_parts(&parts).await.unwrap();
         assert_eq!(taken.unlock().await.unwrap(), UnlockOutcome::Released);
 
-        let used = redlock.using("used", SHORT, |lease| async move { is_extended(&lease).await });
-        let lapsed = async {
-            let lapsing = redlock.lock("lapsing", SHORT).await.unwrap();
-            lapsing.lease().lost().await;
-            !lapsing.is_valid()
+        let used = redlock.using("used", SHORT_TTL, |lease| async move { wait_for_extension(&lease).await });
+        let expired = async {
+            let expiring = redlock.lock("lapsing", SHORT_TTL).await.unwrap();
+            expiring.lease().lost().await;
+            !expiring.is_valid()
         };
-        let (used, lapsed) = tokio::join!(used, lapsed);
-        assert!(used.unwrap(), "it was not extended");
-        assert!(lapsed);
+        let (used, expired) = tokio::join!(used, expired);
+        assert!(used.unwrap(), "`using` did not extend the lock");
+        assert!(expired);
 
         drop(redlock.lock("dropped", TTL).await.unwrap());
         drop(redlock.lock("kept alive", TTL).await.unwrap().keep_alive());
@@ -112,14 +118,14 @@ impl Harness {
             || ["a", "used", "handed over", "dropped", "kept alive"].iter().all(|key| self.is_free(key));
         let start = Instant::now();
         while !free() {
-            assert!(start.elapsed() < BOUND / 2, "keys are left");
+            assert!(start.elapsed() < TEST_TIMEOUT / 2, "some keys were not released");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 }
 
-/// Waits until the lock is valid for longer than before, or no longer.
-async fn is_extended(lease: &Lease) -> bool {
+/// Waits until the lock is extended or its validity ends. Returns `true` if it was extended.
+async fn wait_for_extension(lease: &Lease) -> bool {
     let mut before = lease.remaining();
     loop {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -139,61 +145,64 @@ fn multi_thread() -> Runtime {
     Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
 }
 
-/// On a thread of its own, so that a test that waits in vain ends, too.
-fn bounded(test: impl FnOnce() + Send + 'static) {
+/// Runs `test` on a separate thread and panics after `TEST_TIMEOUT`, so that a test that hangs fails instead
+/// of blocking the test run.
+fn run_with_timeout(test: impl FnOnce() + Send + 'static) {
     let (done, waiting) = channel();
     let tested = thread::spawn(move || {
         test();
         done.send(()).unwrap();
     });
-    match waiting.recv_timeout(BOUND) {
+    match waiting.recv_timeout(TEST_TIMEOUT) {
         Ok(()) => {}
-        Err(RecvTimeoutError::Timeout) => panic!("it hangs"),
+        Err(RecvTimeoutError::Timeout) => panic!("the test timed out"),
         Err(RecvTimeoutError::Disconnected) => resume_unwind(tested.join().unwrap_err()),
     }
 }
 
-/// Where a manager was made: outside of every runtime, or on one that is idle or has ended.
+/// Where a manager was created: outside any runtime, on a runtime that is now idle, or on a runtime that has
+/// since shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Home {
+enum Origin {
     Outside,
     Idle,
     Ended,
 }
 
 #[rstest]
-fn a_manager_serves_on_every_runtime_wherever_it_was_made(
-    #[values(Home::Outside, Home::Idle, Home::Ended)] home: Home,
+fn manager_works_on_any_runtime_wherever_it_was_created(
+    #[values(Origin::Outside, Origin::Idle, Origin::Ended)] origin: Origin,
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
     #[values(current_thread, multi_thread)] runtime: fn() -> Runtime,
 ) {
-    bounded(move || {
-        let first = if home == Home::Idle { current_thread() } else { runtime() };
-        let is_outside = home == Home::Outside;
+    run_with_timeout(move || {
+        let first = if origin == Origin::Idle { current_thread() } else { runtime() };
+        let is_outside = origin == Origin::Outside;
         let harness = if is_outside { Harness::new(nodes) } else { Harness::on(&first, nodes) };
-        let idle = (home == Home::Idle).then_some(first);
+        let idle = (origin == Origin::Idle).then_some(first);
         for _ in 0..2 {
-            runtime().block_on(harness.locked("a"));
+            runtime().block_on(harness.lock_and_unlock("a"));
         }
-        runtime().block_on(harness.serves());
-        // The pending work of the first runtime does no harm when it runs again.
+        runtime().block_on(harness.check_all_operations());
+        // When the first runtime runs again, its leftover tasks must not interfere with new locks.
         if let Some(idle) = idle {
-            idle.block_on(harness.locked("a"));
+            idle.block_on(harness.lock_and_unlock("a"));
         }
     });
 }
 
 #[rstest]
-fn a_lock_outlives_its_runtime(
+fn locks_and_guards_work_after_their_runtime_shuts_down(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
     #[values(current_thread, multi_thread)] runtime: fn() -> Runtime,
 ) {
-    bounded(move || {
+    run_with_timeout(move || {
         let first = runtime();
         let harness = Harness::on(&first, nodes);
         let (mut extended, dropped, guards) = first.block_on(async {
             let lock = async |key, ttl| harness.redlock.lock(key, ttl).await.unwrap();
-            let guards = [lock("kept alive", SHORT).await, lock("guard", SHORT).await].map(Lock::keep_alive);
+            let guards =
+                [lock("kept alive", SHORT_TTL).await, lock("guard", SHORT_TTL).await].map(Lock::keep_alive);
             (lock("extended", TTL).await, lock("dropped", TTL).await, guards)
         });
         drop(first);
@@ -202,48 +211,51 @@ fn a_lock_outlives_its_runtime(
             extended.extend(2 * TTL).await.unwrap();
             assert_eq!(extended.unlock().await.unwrap(), UnlockOutcome::Released);
             let lease = guard.lease();
-            assert!(is_extended(&lease).await, "nobody extends it");
+            assert!(wait_for_extension(&lease).await, "the keep-alive stopped with its runtime");
             assert_eq!(guard.unlock().await.unwrap(), UnlockOutcome::Released);
             lease.lost().await;
         });
-        // Outside of every runtime.
+        // Drop the remaining lock and guard outside any runtime.
         assert!(dropped.is_valid() && dropped_guard.is_valid());
         drop((dropped, dropped_guard));
         assert!(harness.becomes_free("dropped") && harness.becomes_free("guard"));
     });
 }
 
-/// A runtime that does not run its tasks: nobody drives it, or its only thread is blocked.
+/// The first runtime stalls, because no thread drives it or because its only worker is blocked. The lock that
+/// is kept alive there expires, but the lock on the other runtime must still be extended.
 #[rstest]
-fn locks_kept_alive_on_a_runtime_that_stands_still_do_not_concern_those_of_another(
+fn stalled_runtime_does_not_block_keep_alives_on_another(
     #[values(current_thread, multi_thread)] first: fn() -> Runtime,
     #[values(current_thread, multi_thread)] other: fn() -> Runtime,
 ) {
-    bounded(move || {
-        let home = current_thread();
-        let harness = Harness::on(&home, Nodes::Memory);
+    run_with_timeout(move || {
+        let origin = current_thread();
+        let harness = Harness::on(&origin, Nodes::Memory);
         let (first, other) = (first(), other());
         let (done, waiting) = channel::<()>();
-        let kept = async |key| harness.redlock.lock(key, SHORT).await.unwrap().keep_alive();
+        let kept = async |key| harness.redlock.lock(key, SHORT_TTL).await.unwrap().keep_alive();
         let stalled = first.block_on(async {
             let stalled = kept("stalled").await;
-            // Blocks the thread of a multi-thread runtime, and is never run by a current-thread one.
+            // This task blocks the only worker of a multi-thread runtime. A current-thread runtime never runs
+            // the task, and stalls anyway once `block_on` returns.
             tokio::spawn(async move { waiting.recv() });
             stalled
         });
         other.block_on(async {
             let guard = kept("other").await;
-            assert!(is_extended(&guard.lease()).await, "it waits for the runtime that stands still");
-            assert!(!is_extended(&stalled.lease()).await);
+            assert!(wait_for_extension(&guard.lease()).await, "the stalled runtime blocked the extension");
+            assert!(!wait_for_extension(&stalled.lease()).await);
         });
         drop(done);
     });
 }
 
-/// Its connections stand still, too.
+/// The connections that belong to the blocked runtime make no progress either, so the other runtime must not
+/// rely on them.
 #[test]
-fn a_runtime_that_computes_on_all_of_its_threads_keeps_no_other_waiting() {
-    bounded(|| {
+fn blocked_runtime_does_not_delay_calls_on_another() {
+    run_with_timeout(|| {
         let (computing, other) = (multi_thread(), multi_thread());
         let harness = Harness::on(&computing, Nodes::Servers);
         let ((begins, begun), (done, waiting)) = (channel(), channel::<()>());
@@ -252,23 +264,23 @@ fn a_runtime_that_computes_on_all_of_its_threads_keeps_no_other_waiting() {
             waiting.recv()
         });
         begun.recv().unwrap();
-        other.block_on(harness.serves());
+        other.block_on(harness.check_all_operations());
         drop(done);
     });
 }
 
-/// As tests do that share a `static` lock manager.
+/// This is what happens when parallel tests, each with its own runtime, share a `static` lock manager.
 #[rstest]
-fn runtimes_that_come_and_go_side_by_side_do_not_concern_each_other(
+fn short_lived_runtimes_can_share_a_manager_concurrently(
     #[values(current_thread, multi_thread)] runtime: fn() -> Runtime,
 ) {
-    bounded(move || {
+    run_with_timeout(move || {
         let harness = Harness::new(Nodes::Servers);
         thread::scope(|scope| {
             for thread in 0..4 {
                 let harness = &harness;
                 scope.spawn(move || {
-                    (0..10).for_each(|_| runtime().block_on(harness.locked(&format!("{thread}"))));
+                    (0..10).for_each(|_| runtime().block_on(harness.lock_and_unlock(&format!("{thread}"))));
                 });
             }
         });
@@ -276,15 +288,15 @@ fn runtimes_that_come_and_go_side_by_side_do_not_concern_each_other(
 }
 
 #[test]
-fn one_runtime_has_one_connection_per_server_even_if_a_plain_thread_drops_a_lock() {
-    bounded(|| {
+fn releasing_from_a_plain_thread_leaves_one_connection_per_server() {
+    run_with_timeout(|| {
         let runtime = multi_thread();
         let harness = Harness::on(&runtime, Nodes::Servers);
         let lock = |key| runtime.block_on(harness.redlock.lock(key, TTL).into_future()).unwrap();
         let (dropped, unlocked) = (lock("dropped"), lock("unlocked"));
         let call = harness.redlock.lock("a", TTL).into_future();
         drop(runtime.block_on(async { tokio::spawn(call).await }).unwrap().unwrap());
-        // Outside of every runtime.
+        // Release from plain threads: one drops its lock, and the other unlocks through `block_on`.
         thread::scope(|scope| {
             scope.spawn(|| drop(dropped));
             scope.spawn(|| assert_eq!(runtime.block_on(unlocked.unlock()).unwrap(), UnlockOutcome::Released));
@@ -296,10 +308,12 @@ fn one_runtime_has_one_connection_per_server_even_if_a_plain_thread_drops_a_lock
     });
 }
 
-/// A burst of locks leaves requests to a silent node behind, and nobody polls them any more.
+/// A burst of locks leaves many requests to an unresponsive node in flight, so the client stops sending to
+/// that node. Those requests never finish, because their runtime stalls. The client must still try the node
+/// again once it has recovered.
 #[test]
-fn a_node_that_works_again_is_asked_although_another_runtime_stands_still() {
-    bounded(|| {
+fn recovered_node_is_used_despite_requests_on_a_stalled_runtime() {
+    run_with_timeout(|| {
         let (first, other) = (current_thread(), multi_thread());
         let harness = Harness::on(&other, Nodes::Memory);
         harness.memory[2].stop();
@@ -308,33 +322,34 @@ fn a_node_that_works_again_is_asked_although_another_runtime_stands_still() {
             assert!(join_all(burst).await.iter().all(Result::is_ok));
         });
         harness.memory[2].resume();
-        // The requests that are left behind have timed out by then.
+        // Wait until the node timeout of the abandoned requests has passed. Then shut down another node, so
+        // that a quorum needs the recovered node.
         thread::sleep(2 * NODE_TIMEOUT);
         harness.memory[0].shut_down();
-        other.block_on(harness.locked("a"));
+        other.block_on(harness.lock_and_unlock("a"));
     });
 }
 
-/// A routine that awaits something and then computes may have the thread that waits for the timers of all
-/// tasks.
+/// A closure that awaits a timer and then blocks may be running on the worker that was driving tokio's timers
+/// for all tasks. The lock must be extended even then.
 #[rstest]
-fn a_lock_is_extended_while_its_routine_blocks_a_thread(
-    #[values(false, true)] others: bool,
-    #[values(false, true)] awaits: bool,
+fn lock_is_extended_while_the_using_closure_blocks_a_worker(
+    #[values(false, true)] holds_other_lock: bool,
+    #[values(false, true)] awaits_first: bool,
 ) {
-    bounded(move || {
+    run_with_timeout(move || {
         let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let harness = Harness::on(&runtime, Nodes::Memory);
         let (redlock, node) = (harness.redlock.clone(), harness.memory[0].clone());
         let used = async move {
-            let other = others.then(|| redlock.lock("other", TTL));
+            let other = holds_other_lock.then(|| redlock.lock("other", TTL));
             let other = match other {
                 Some(request) => Some(request.await.unwrap().keep_alive()),
                 None => None,
             };
             tokio::time::sleep(Duration::from_millis(20)).await;
             let used = redlock.using("used", Duration::from_secs(2), |lease| async move {
-                if awaits {
+                if awaits_first {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 let before = node.requests();
@@ -352,10 +367,10 @@ fn a_lock_is_extended_while_its_routine_blocks_a_thread(
 }
 
 #[rstest]
-fn a_call_started_on_a_stalled_runtime_continues_on_another(
+fn call_started_on_a_stalled_runtime_continues_on_another(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
 ) {
-    bounded(move || {
+    run_with_timeout(move || {
         let idle = current_thread();
         let harness = Harness::on(&idle, nodes);
         let mut calls = ["a", "b"].map(|key| harness.redlock.lock(key, TTL).into_future());
@@ -378,11 +393,11 @@ fn a_call_started_on_a_stalled_runtime_continues_on_another(
 }
 
 #[rstest]
-fn silent_nodes_are_given_up_in_every_state_of_the_first_runtime(
+fn requests_time_out_after_the_first_runtime_stalls_or_ends(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
     #[values(false, true)] ended: bool,
 ) {
-    bounded(move || {
+    run_with_timeout(move || {
         let first = current_thread();
         let harness = Harness::on(&first, nodes);
         let first = (!ended).then_some(first);
@@ -405,7 +420,7 @@ fn locks_dropped_right_before_their_runtime_ends_are_released(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
     #[values(current_thread, multi_thread)] runtime: fn() -> Runtime,
 ) {
-    bounded(move || {
+    run_with_timeout(move || {
         let first = runtime();
         let harness = Harness::on(&first, nodes);
         first.block_on(async {
@@ -427,7 +442,7 @@ fn locks_dropped_right_before_their_runtime_ends_are_released(
 fn locks_dropped_on_a_plain_thread_while_their_runtime_is_idle_are_released(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
 ) {
-    bounded(move || {
+    run_with_timeout(move || {
         let idle = current_thread();
         let harness = Harness::on(&idle, nodes);
         let lock = idle.block_on(harness.redlock.lock("a", TTL).into_future()).unwrap();
@@ -436,13 +451,14 @@ fn locks_dropped_on_a_plain_thread_while_their_runtime_is_idle_are_released(
     });
 }
 
-/// The next in line is a call on a runtime that nobody drives: it has its turn, and does nothing.
+/// The first waiter in the wait queue is a call on a runtime that no thread drives. It is given its turn but
+/// never makes an attempt, and the waiter behind it must not be stuck forever.
 #[rstest]
-fn a_waiter_on_an_idle_runtime_does_not_keep_others_from_the_lock(
+fn waiter_on_an_idle_runtime_does_not_block_other_waiters(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
     #[values(false, true)] ended: bool,
 ) {
-    bounded(move || {
+    run_with_timeout(move || {
         let (idle, driven) = (current_thread(), current_thread());
         let harness = Harness::on(&driven, nodes);
         let held = driven.block_on(harness.redlock.lock("a", TTL).into_future()).unwrap();
@@ -457,17 +473,19 @@ fn a_waiter_on_an_idle_runtime_does_not_keep_others_from_the_lock(
             waiter.await.unwrap().unwrap()
         });
         driven.block_on(lock.unlock()).unwrap();
-        // It goes on where it is polled again.
+        // The stuck call continues once it is polled again, even on a different runtime.
         let lock = current_thread().block_on(stuck).unwrap();
         driven.block_on(lock.unlock()).unwrap();
         drop(idle);
     });
 }
 
-/// As in a program without async code. The release and the next request take different connections.
+/// A synchronous program calls `block_on` to acquire a lock and drops the lock outside the runtime. The
+/// release and the next attempt then use different connections, but the attempt must not overtake the
+/// release.
 #[test]
-fn a_lock_dropped_outside_of_its_runtime_can_be_had_again() {
-    bounded(|| {
+fn lock_dropped_outside_its_runtime_can_be_reacquired_at_once() {
+    run_with_timeout(|| {
         let runtime = current_thread();
         let harness = Harness::on(&runtime, Nodes::Servers);
         for _ in 0..20 {

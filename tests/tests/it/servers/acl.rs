@@ -1,4 +1,6 @@
-//! The permissions that a user of the server needs, and the errors of a user that lacks one.
+//! Checks the ACL permissions that `docs/servers.md` lists for a Redis user. The tests create a user named
+//! `locker` on real servers and verify that the listed permissions are sufficient, that each of them is
+//! necessary, and that a missing permission is reported with the server's error message.
 
 use std::time::Duration;
 
@@ -10,23 +12,24 @@ use redlock_redis_rs::{
 use redlock_tests::{
     adapter::Adapter,
     cluster::Cluster,
-    sentinel::{MASTER, Watched},
+    sentinel::{MASTER, SentinelGroup},
     server::{Server, eventually, everywhere},
 };
 use rstest::rstest;
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
-/// As in docs/servers.md.
+/// The commands that `docs/servers.md` tells operators to grant.
 const COMMANDS: [&str; 6] = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
+/// Creates or resets the user `locker`, with access to the keys `locks:*` and the given further ACL rules.
 fn allow(server: &Server, commands: &[&str]) {
     let user = ["ACL", "SETUSER", "locker", "reset", "on", ">se/cr:t", "~locks:*"];
     server.command::<()>(&[&user, commands].concat());
 }
 
-/// A password in a URL is percent-encoded.
+/// Returns a URL that logs in as `locker`. The special characters in the password are percent-encoded.
 fn url(server: &Server) -> String {
     format!("redis://locker:se%2Fcr%3At@{}", server.address())
 }
@@ -36,7 +39,7 @@ fn node(server: &Server) -> RedisBackend {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_user_of_the_manual_can_lock_extend_inspect_and_unlock_and_nothing_else() {
+async fn documented_permissions_allow_locking_but_no_other_commands_or_keys() {
     let servers = Server::start_some(3);
     servers.iter().for_each(|server| allow(server, &COMMANDS));
     let redlock = Redlock::builder(TokioRuntime::current()).nodes(servers.iter().map(node)).build().unwrap();
@@ -61,13 +64,13 @@ async fn the_user_of_the_manual_can_lock_extend_inspect_and_unlock_and_nothing_e
     }
 }
 
-/// The results of the four operations of a node: acquire, extend, inspect, release.
-async fn ask_all(server: &Server) -> [Result<(), (BackendErrorKind, String)>; 4] {
+/// Sends an acquire, an extend, an inspect and a release request as `locker`, and returns the four results.
+async fn run_all_operations(server: &Server) -> [Result<(), (BackendErrorKind, String)>; 4] {
     let node = node(server);
     let token: Token = TOKEN.parse().unwrap();
     let locks = Resources::from("locks:a");
     let acquired = node.acquire(Acquire::new(&locks, &token, TTL, SOON)).await;
-    // The others use a key that exists in any case.
+    // Write the key as the admin user, so that the remaining requests find it even if the acquire failed.
     server.command::<()>(&["SET", "locks:a", TOKEN, "PX", "60000"]);
     let extended = node.extend(Extend::new(&locks, &token, 2 * TTL, SOON)).await;
     let inspected = node.inspect(Inspect::new(&locks, SOON)).await;
@@ -82,15 +85,16 @@ async fn ask_all(server: &Server) -> [Result<(), (BackendErrorKind, String)>; 4]
     .map(|reply| reply.map_err(|error| (error.kind(), error.message().to_owned())))
 }
 
+/// A missing permission must be reported as `Rejected`, with the server's error message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_permission_of_the_manual_is_needed_and_a_missing_one_is_reported_with_the_servers_text() {
+async fn every_documented_permission_is_required() {
     let server = Server::start();
     allow(&server, &COMMANDS);
-    assert_eq!(ask_all(&server).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
+    assert_eq!(run_all_operations(&server).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
     for missing in COMMANDS {
         let others: Vec<_> = COMMANDS.into_iter().filter(|command| *command != missing).collect();
         allow(&server, &others);
-        let replies = ask_all(&server).await;
+        let replies = run_all_operations(&server).await;
         assert!(replies.iter().any(Result::is_err), "{missing} is not needed");
         for (kind, text) in replies.into_iter().filter_map(Result::err) {
             assert_eq!(kind, BackendErrorKind::Rejected, "{missing}: {text}");
@@ -100,11 +104,12 @@ async fn each_permission_of_the_manual_is_needed_and_a_missing_one_is_reported_w
     }
 }
 
-/// Where a removal has a command of its own, `SET` and that are enough for one resource.
+/// A user who may not run scripts can still lock a single resource with `SET`, provided that the server has
+/// `DELIFEQ` or `DELEX` to release it. On other servers, the call must be rejected without writing a key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_without_scripts_locks_where_the_server_has_native_commands() {
+async fn user_without_scripts_can_lock_if_the_server_has_native_commands() {
     let servers = Server::start_some(3);
-    let removal = servers[0].removal();
+    let removal = servers[0].native_release_command();
     let allowed = removal.map(|removal| format!("+{removal}"));
     let allowed: Vec<_> = allowed.iter().map(String::as_str).chain(["+set"]).collect();
     servers.iter().for_each(|server| allow(server, &allowed));
@@ -115,35 +120,38 @@ async fn a_user_without_scripts_locks_where_the_server_has_native_commands() {
             let error = locked.unwrap_err();
             assert!(matches!(error, Error::Rejected(_)), "{error}");
             assert!(error.to_string().contains("NOPERM") && error.to_string().contains("DELIFEQ"), "{error}");
-            assert!(everywhere(&servers, "locks:a", None), "it cannot be released");
+            assert!(everywhere(&servers, "locks:a", None), "the user could not release this key");
             continue;
         }
         let mut lock = locked.unwrap();
         assert!(eventually(SOON, || everywhere(&servers, "locks:a", Some(lock.token().as_str()))).await);
-        assert!(matches!(lock.extend(TTL).await, Err(Error::Rejected(_))), "only a script extends");
+        assert!(matches!(lock.extend(TTL).await, Err(Error::Rejected(_))), "extending needs a script");
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         assert!(eventually(SOON, || everywhere(&servers, "locks:a", None)).await);
     }
 }
 
-/// Operators count the errors of their servers, and read what users were refused.
+/// Operators monitor `INFO errorstats` and `ACL LOG`, so normal use of the library must not add entries to
+/// either. The test runs both as the default user and as a user with only the documented permissions.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_request_is_an_error_on_a_healthy_server(
+async fn normal_use_causes_no_server_errors_or_acl_log_entries(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
-    #[values(false, true)] as_in_the_manual: bool,
+    #[values(false, true)] restricted_user: bool,
 ) {
     let servers = Server::start_some(3);
-    // fred asks for them itself, and Redis 6.2 does not tell that its user may not.
-    let asks = adapter == Adapter::Fred || !servers[0].tells_permissions();
-    let more: &[&str] = if asks { &["+info", "+client|id"] } else { &[] };
+    // fred sends `INFO` and `CLIENT ID` on every connection. On Redis 6.2, the library also needs `INFO`,
+    // because a script cannot check the user's permissions there before it calls the command.
+    let needs_info = adapter == Adapter::Fred || !servers[0].scripts_can_check_acl();
+    let more: &[&str] = if needs_info { &["+info", "+client|id"] } else { &[] };
     servers.iter().for_each(|server| allow(server, &[&COMMANDS, more].concat()));
-    // Made before, as redis-rs tells each server its name, which Redis 7.0 refuses.
+    // Connect before resetting the statistics. redis-rs sends `CLIENT SETINFO` on each new connection, and
+    // Redis 7.0 counts that unknown command as an error.
     let mut connections: Vec<_> = servers.iter().map(|server| server.connection().unwrap()).collect();
     for connection in &mut connections {
         redis::cmd("CONFIG").arg("RESETSTAT").exec(connection).unwrap();
     }
-    let url = |server: &Server| if as_in_the_manual { url(server) } else { server.url() };
+    let url = |server: &Server| if restricted_user { url(server) } else { server.url() };
     let nodes = servers.iter().map(|server| adapter.open(&url(server)));
     let redlock = Redlock::builder(TokioRuntime::current()).nodes(nodes).build().unwrap();
     for _ in 0..2 {
@@ -152,7 +160,7 @@ async fn no_request_is_an_error_on_a_healthy_server(
         lock.extend(2 * TTL).await.unwrap();
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         for request in [redlock.lock("locks:a", TTL).fenced(), redlock.lock("locks:a", TTL).shared()] {
-            if !as_in_the_manual {
+            if !restricted_user {
                 assert_eq!(request.await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
             }
         }
@@ -167,7 +175,7 @@ async fn no_request_is_an_error_on_a_healthy_server(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_who_may_not_call_a_loaded_script_is_never_refused_one() {
+async fn evalsha_is_never_sent_if_the_user_may_not_call_it() {
     let server = Server::start();
     allow(&server, &[&COMMANDS[..], &["+info", "+time", "~{locks:*"]].concat());
     let redlock = Redlock::builder(TokioRuntime::current()).nodes([node(&server)]).build().unwrap();
@@ -182,7 +190,7 @@ async fn a_user_who_may_not_call_a_loaded_script_is_never_refused_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_outside_of_the_users_pattern_is_rejected_with_the_servers_text() {
+async fn key_outside_the_acl_pattern_is_rejected_with_noperm() {
     let server = Server::start();
     allow(&server, &COMMANDS);
     let token: Token = TOKEN.parse().unwrap();
@@ -193,8 +201,9 @@ async fn a_key_outside_of_the_users_pattern_is_rejected_with_the_servers_text() 
     assert_eq!(server.get("locks:a"), None);
 }
 
-/// Locks with what this URL leads to, as a user with these permissions and without each of them.
-async fn connect(adapter: Adapter, servers: &[Server], url: &str, needed: &[&str]) {
+/// Checks that locking through `url` works with the `needed` permissions in addition to `COMMANDS`, and that
+/// it fails with `NOPERM` if any one of the `needed` permissions is missing.
+async fn assert_needs_permissions(adapter: Adapter, servers: &[Server], url: &str, needed: &[&str]) {
     for missing in [None].into_iter().chain(needed.iter().map(Some)) {
         let others = needed.iter().copied().filter(|permission| Some(permission) != missing);
         let allowed: Vec<_> = COMMANDS.into_iter().chain(others).collect();
@@ -212,19 +221,26 @@ async fn connect(adapter: Adapter, servers: &[Server], url: &str, needed: &[&str
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_a_cluster_and_a_sentinels_master_need_the_permissions_of_the_manual() {
+async fn database_cluster_and_sentinel_urls_need_their_documented_permissions() {
     let servers = [Server::start()];
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
-        connect(adapter, &servers, &format!("{}/3", url(&servers[0])), &["+select"]).await;
+        assert_needs_permissions(adapter, &servers, &format!("{}/3", url(&servers[0])), &["+select"]).await;
     }
-    // For redis-rs, see cluster.rs and sentinel.rs.
+    // The rest of this test uses fred only. `cluster.rs` and `sentinel.rs` cover redis-rs.
     let cluster = Cluster::start(3, &[]);
     let to_cluster = url(&cluster.servers[0]).replace("redis:", "redis-cluster:");
-    connect(Adapter::Fred, &cluster.servers, &to_cluster, &["+cluster|info", "+cluster|slots"]).await;
-    let watched = Watched::start(&[]);
-    // Without its feature `sentinel-auth`, fred logs in to the Sentinel, too.
+    assert_needs_permissions(
+        Adapter::Fred,
+        &cluster.servers,
+        &to_cluster,
+        &["+cluster|info", "+cluster|slots"],
+    )
+    .await;
+    let watched = SentinelGroup::start(&[]);
+    // Without its `sentinel-auth` feature, fred uses the same credentials for the Sentinel as for the
+    // primary, so the user must exist on the Sentinel too.
     watched.sentinel.command::<()>(&["ACL", "SETUSER", "locker", "on", ">se/cr:t", "+sentinel"]);
     let to_sentinel = url(&watched.sentinel).replace("redis:", "redis-sentinel:");
     let to_sentinel = format!("{to_sentinel}?sentinelServiceName={MASTER}");
-    connect(Adapter::Fred, &watched.servers, &to_sentinel, &["+role"]).await;
+    assert_needs_permissions(Adapter::Fred, &watched.servers, &to_sentinel, &["+role"]).await;
 }

@@ -1,4 +1,7 @@
-//! Nodes that are Redis Clusters.
+//! Tests the redis-rs backend with a whole Redis Cluster as a single node. Each test starts a real Cluster.
+//! The tests check that requests reach the primary that owns the key's slot, and that the node recovers when
+//! a slot moves or a primary is killed or paused. They also check the errors for common configuration
+//! mistakes.
 
 use std::{
     future::IntoFuture,
@@ -44,13 +47,13 @@ async fn release(node: &RedisBackend, resource: &str) -> Result<ReleaseReply, Ba
     node.release(Release::new(&resource.into(), &token, SOON)).await
 }
 
-/// A key whose slot is on the server at `position`.
+/// Returns a key whose slot belongs to `cluster.servers[position]`.
 fn key_on(cluster: &Cluster, position: usize) -> String {
     (0..).map(|number| format!("key {number}")).find(|key| cluster.owner(key) == position).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_clusters_are_three_nodes() {
+async fn lock_works_across_three_clusters_as_three_nodes() {
     let clusters = [(); 3].map(|()| Cluster::start(1, &[]));
     let redlock = Redlock::builder(TokioRuntime::current()).nodes(clusters.iter().map(open)).build().unwrap();
     let mut lock = redlock.lock("a", TTL).await.unwrap();
@@ -63,20 +66,22 @@ async fn three_clusters_are_three_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_of_every_server_are_locked_extended_inspected_and_released() {
+async fn all_lock_operations_work_on_keys_in_any_slot() {
     let cluster = Cluster::start(3, &[]);
-    let own = ClusterClientBuilder::new(cluster.urls()).retries(0).response_timeout(SOON).build().unwrap();
-    let connection = own.get_async_connection().await.unwrap();
+    let client = ClusterClientBuilder::new(cluster.urls()).retries(0).response_timeout(SOON).build().unwrap();
+    let connection = client.get_async_connection().await.unwrap();
     let one_url = RedisBackend::open_cluster([cluster.servers[2].url()]).unwrap();
     assert_eq!(one_url.name().unwrap(), cluster.servers[2].address());
     assert_eq!(open(&cluster).name().unwrap().split(',').count(), 3);
-    every_key_works(&cluster, &open(&cluster)).await;
-    every_key_works(&cluster, &one_url).await;
-    every_key_works(&cluster, &RedisBackend::from_cluster_client(own)).await;
-    every_key_works(&cluster, &RedisBackend::new(connection)).await;
+    assert_operations_work_across_slots(&cluster, &open(&cluster)).await;
+    assert_operations_work_across_slots(&cluster, &one_url).await;
+    assert_operations_work_across_slots(&cluster, &RedisBackend::from_cluster_client(client)).await;
+    assert_operations_work_across_slots(&cluster, &RedisBackend::new(connection)).await;
 }
 
-async fn every_key_works(cluster: &Cluster, node: &(impl LockBackend + Clone)) {
+/// Locks, extends, inspects and releases 20 pairs of keys. Each pair has its own hash tag, so that the pairs
+/// are spread over the primaries.
+async fn assert_operations_work_across_slots(cluster: &Cluster, node: &(impl LockBackend + Clone)) {
     let redlock = manager_of(node.clone());
     for number in 0..20 {
         let names = [format!("{{account:{number}}}:balance"), format!("{{account:{number}}}:history")];
@@ -96,7 +101,7 @@ async fn every_key_works(cluster: &Cluster, node: &(impl LockBackend + Clone)) {
 }
 
 #[test]
-fn a_cluster_is_a_node_under_smol_too() {
+fn cluster_node_works_under_smol() {
     let cluster = Cluster::start(3, &[]);
     let redlock =
         Redlock::builder(SmolRuntime::new()).node(open(&cluster)).node_timeout(SOON).build().unwrap();
@@ -112,7 +117,7 @@ fn a_cluster_is_a_node_under_smol_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn resources_of_different_slots_are_rejected_with_the_servers_text() {
+async fn resources_in_different_slots_are_rejected_with_crossslot() {
     let cluster = Cluster::start(3, &[]);
     let names = [key_on(&cluster, 0), key_on(&cluster, 1)];
     let rejected = acquire(&open(&cluster), &names[..], SOON).await.unwrap_err();
@@ -126,8 +131,10 @@ async fn resources_of_different_slots_are_rejected_with_the_servers_text() {
     assert!(matches!(&failed, Error::Rejected(report) if report.attempts == 1), "{failed}");
 }
 
+/// The first request after a slot has moved fails with `MOVED` and writes nothing. The next request goes to
+/// the slot's new owner.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slot_that_moves_costs_a_request_that_writes_nothing_and_is_then_followed() {
+async fn moved_slot_fails_one_request_and_the_next_succeeds() {
     let cluster = Cluster::start(3, &[]);
     let node = open(&cluster);
     let key = key_on(&cluster, 0);
@@ -144,13 +151,15 @@ async fn a_slot_that_moves_costs_a_request_that_writes_nothing_and_is_then_follo
     assert_eq!(release(&node, &key).await.unwrap(), ReleaseReply::Removed);
 
     cluster.move_slot(&key, 2);
-    let lock = manager_of(node).lock(&*key, TTL).await.expect("the second round");
+    let lock =
+        manager_of(node).lock(&*key, TTL).await.expect("the second attempt should reach the new owner");
     assert_eq!(lock.attempts(), 2);
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
+/// Requests for the dead primary's slots must fail promptly, with an error that allows a retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_master_fails_its_own_slots_by_the_timeout_and_comes_back() {
+async fn killed_primary_fails_only_its_own_slots_until_it_restarts() {
     let mut cluster = Cluster::start(3, &["--cluster-require-full-coverage", "no"]);
     let keys = [key_on(&cluster, 0), key_on(&cluster, 1), key_on(&cluster, 2)];
     let node = open(&cluster);
@@ -178,23 +187,24 @@ async fn a_killed_master_fails_its_own_slots_by_the_timeout_and_comes_back() {
     cluster.servers[1].restart();
     let start = Instant::now();
     while acquire(&node, &*keys[1], SOON).await.is_err() {
-        assert!(start.elapsed() < SOON, "not used again");
+        assert!(start.elapsed() < SOON, "the node did not recover");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_is_down_as_a_whole_is_reported_by_the_timeout_and_comes_back() {
+async fn cluster_outage_fails_requests_promptly_and_the_node_recovers() {
     let mut cluster = Cluster::start(3, &[]);
     let (used, unused) = (open(&cluster), open(&cluster));
     assert_eq!(acquire(&used, "a", SOON).await.unwrap(), AcquireReply::Granted);
-    // The others reply CLUSTERDOWN once they have noticed.
+    // Kill a primary that does not own the key. Once the remaining primaries detect the failure, they answer
+    // every request with `CLUSTERDOWN`.
     let owner = cluster.owner("a");
     cluster.servers[(owner + 1) % 3].kill();
     let start = Instant::now();
     let down = loop {
         match acquire(&used, "a", SOON).await {
-            Ok(_) => assert!(start.elapsed() < SOON, "not noticed"),
+            Ok(_) => assert!(start.elapsed() < SOON, "the Cluster did not detect the failure"),
             Err(error) => break error,
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -219,14 +229,14 @@ async fn a_cluster_that_is_down_as_a_whole_is_reported_by_the_timeout_and_comes_
     for node in [&used, &unused] {
         let start = Instant::now();
         while let Err(error) = acquire(node, "a", SOON).await {
-            assert!(start.elapsed() < SOON, "not used again: {error}");
+            assert!(start.elapsed() < SOON, "the node did not recover: {error}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_master_delays_only_its_own_slots_and_leaves_no_stale_keys() {
+async fn paused_primary_delays_only_its_own_slots_and_leaves_no_stale_keys() {
     let cluster = Cluster::start(3, &["--cluster-require-full-coverage", "no"]);
     let keys = [key_on(&cluster, 0), key_on(&cluster, 1), key_on(&cluster, 2)];
     let node = open(&cluster);
@@ -250,13 +260,15 @@ async fn a_stopped_master_delays_only_its_own_slots_and_leaves_no_stale_keys() {
     cluster.servers[1].resume();
     let start = Instant::now();
     while acquire(&node, "a", SOON).await.is_err() || redlock.try_lock(&*keys[1], TTL).await.is_err() {
-        assert!(start.elapsed() < SOON, "not used again");
+        assert!(start.elapsed() < SOON, "the node did not recover");
     }
     assert!(eventually(SOON, || cluster.get(&keys[1]).is_none()).await, "a stale key");
 }
 
-/// Stops a primary, promotes its replica, and waits until the node locks a key of that primary again. If
-/// `other_traffic` is set, another primary keeps replying, so the connection as a whole never looks dead.
+/// Pauses a primary, promotes its replica, and checks that the node can lock that primary's keys again.
+///
+/// If `other_traffic` is set, the node keeps receiving replies from another primary, so its Cluster
+/// connection as a whole never looks dead.
 pub(super) async fn recovers_from_a_hung_primary<B: LockBackend>(
     open: impl FnOnce(&Cluster) -> B,
     other_traffic: bool,
@@ -297,15 +309,15 @@ pub(super) async fn recovers_from_a_hung_primary<B: LockBackend>(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hung_primary_is_replaced_by_its_promoted_replica_while_other_primaries_reply() {
+async fn node_fails_over_from_a_hung_primary_while_other_primaries_reply() {
     recovers_from_a_hung_primary(open, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_connection_still_limits_the_time_for_a_reply() {
+async fn longer_connect_timeout_does_not_remove_the_response_timeout() {
     let (cluster, proxies) = Cluster::start_behind_proxies(1, &["--cluster-announce-ip", "127.0.0.1"]);
     // The first attempt to connect times out, so the node tries again with a longer connection timeout.
-    proxies[0].swallow_first(1);
+    proxies[0].blackhole_first(1);
     let node = RedisBackend::open_cluster([proxies[0].url()]).unwrap();
     let start = Instant::now();
     while let Err(error) = acquire(&node, "a", SOON).await {
@@ -317,8 +329,11 @@ async fn slow_connection_still_limits_the_time_for_a_reply() {
     assert_eq!(error.kind(), BackendErrorKind::Indeterminate, "{error}");
 }
 
+/// A release that overtook its acquire would leave the key locked until it expires. The test cancels acquires
+/// on both established and new connections, from tasks that have used up tokio's cooperative scheduling
+/// budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_release_stays_behind_its_acquire_while_the_connection_is_made_and_in_a_task_without_budget() {
+async fn release_never_overtakes_its_cancelled_acquire() {
     let cluster = Cluster::start(3, &[]);
     let background = Background::default();
     let manager = || background.manager(TokioRuntime::current(), open(&cluster));
@@ -330,10 +345,11 @@ async fn a_release_stays_behind_its_acquire_while_the_connection_is_made_and_in_
             let mut request = redlock.lock(format!("key {number}"), TTL).into_future();
             use_up_budget().await;
             drop(poll_once(&mut request).await);
-            // Dropped here: the release is sent after the acquire.
+            // Dropping the request here cancels it, which sends a release right after the acquire.
         });
         task.await.unwrap();
-        // Connections that are made at the same time may take longer than a request waits for its own.
+        // Let this manager finish before the next one starts. If many managers connected at once, a request
+        // could time out while it waits for its connection.
         background.must_end();
     }
     let left: Vec<Vec<String>> =
@@ -342,21 +358,23 @@ async fn a_release_stays_behind_its_acquire_while_the_connection_is_made_and_in_
 }
 
 #[test]
-fn a_cluster_is_connected_to_again_when_the_runtime_of_its_connection_is_gone() {
+fn node_reconnects_after_its_tokio_runtime_is_dropped() {
     let cluster = Cluster::start(1, &[]);
     let node = open(&cluster);
     for _ in 0..3 {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         assert_eq!(
-            runtime.block_on(acquire(&node, "a", SOON)).expect("the first request"),
+            runtime.block_on(acquire(&node, "a", SOON)).expect("the first request on a new runtime"),
             AcquireReply::Granted
         );
         assert_eq!(runtime.block_on(release(&node, "a")).unwrap(), ReleaseReply::Removed);
     }
 }
 
+/// Listing each primary of one Cluster as its own node is a configuration mistake. Both the library and the
+/// `redlock` command must fail instead of retrying, and the error must explain the remedy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_masters_of_one_cluster_are_no_nodes_of_their_own() {
+async fn listing_cluster_primaries_as_separate_nodes_is_rejected() {
     let cluster = Cluster::start(3, &[]);
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
         let redlock = adapter.manager(&cluster.servers).node_timeout(SOON).build().unwrap();
@@ -364,7 +382,10 @@ async fn the_masters_of_one_cluster_are_no_nodes_of_their_own() {
             [(&["a"][..], "MOVED ", "`open_cluster`"), (&["a", "b"], "CROSSSLOT ", "hash tag")]
         {
             let lock = redlock.lock(names, TTL).retry_forever().into_future();
-            let error = tokio::time::timeout(SOON, lock).await.expect("no endless wait").unwrap_err();
+            let error = tokio::time::timeout(SOON, lock)
+                .await
+                .expect("a rejected call should not retry")
+                .unwrap_err();
             assert!(matches!(error, Error::Rejected(_)), "{error}");
             let text = error.to_string();
             assert!(text.contains(&format!("rejected: {code}")), "{adapter:?}: {text}");
@@ -378,22 +399,24 @@ async fn the_masters_of_one_cluster_are_no_nodes_of_their_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_database_of_a_cluster_is_rejected_as_there_is_only_one() {
+async fn nonzero_database_number_is_rejected_on_a_cluster() {
     let cluster = Cluster::start(1, &[]);
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
         let redlock = adapter.manager_of([format!("{}/3", cluster.servers[0].url())]).node_timeout(SOON);
         let redlock = redlock.build().unwrap();
         let lock = redlock.lock("a", TTL).retry_forever().into_future();
-        let error = tokio::time::timeout(SOON, lock).await.expect("no endless wait").unwrap_err();
+        let error =
+            tokio::time::timeout(SOON, lock).await.expect("a rejected call should not retry").unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{adapter:?}: {error}");
-        // From Valkey 9.0 on, it is a matter of the configuration.
+        // Valkey 9.0 and later can be configured with several databases in cluster mode, so they report an
+        // index out of range instead.
         let reasons = ["not allowed in cluster mode", "DB index is out of range"];
         assert!(reasons.iter().any(|why| error.to_string().contains(why)), "{adapter:?}: {error}");
     }
 }
 
 #[tokio::test]
-async fn urls_that_make_no_cluster_are_refused_at_once() {
+async fn invalid_urls_and_standalone_servers_are_refused_as_a_cluster() {
     assert!(RedisBackend::open_cluster([""; 0]).is_err());
     assert!(RedisBackend::open_cluster(["nonsense"]).is_err());
     assert!(RedisBackend::open_cluster(["redis://:a@127.0.0.1:1", "redis://:b@127.0.0.1:2"]).is_err());
@@ -404,7 +427,7 @@ async fn urls_that_make_no_cluster_are_refused_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_extension_of_a_lost_key_is_refused() {
+async fn extending_a_missing_key_is_refused() {
     let cluster = Cluster::start(1, &[]);
     let node = open(&cluster);
     let token: Token = TOKEN.parse().unwrap();
@@ -413,7 +436,7 @@ async fn an_extension_of_a_lost_key_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_wants_other_credentials_rejects_with_the_servers_text() {
+async fn wrong_password_or_missing_permission_is_rejected_with_the_server_error() {
     let cluster = Cluster::start(1, &[]);
     cluster.servers[0].command::<()>(&["ACL", "SETUSER", "locker", "on", ">secret", "~*", "+@all"]);
     let url = |user: &str| format!("redis://{user}@{}", cluster.servers[0].address());
@@ -424,7 +447,8 @@ async fn a_cluster_that_wants_other_credentials_rejects_with_the_servers_text() 
     assert_eq!(wrong.kind(), BackendErrorKind::Rejected, "{wrong}");
     let source = std::error::Error::source(&wrong).map(ToString::to_string);
     assert!(source.as_ref().is_some_and(|text| text.contains("WRONGPASS")), "{source:?}");
-    // Discovering the slots needs further permissions than the commands of a lock.
+    // The permissions for locking are not enough, because the client also needs `CLUSTER SLOTS` and `PING` to
+    // discover the Cluster's servers.
     let commands = ["~*", "-@all", "+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
     cluster.servers[0].command::<()>(&[&["ACL", "SETUSER", "locker"][..], &commands].concat());
     let weak = acquire(&node("locker:secret"), "a", SOON).await.unwrap_err();

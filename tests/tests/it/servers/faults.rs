@@ -1,4 +1,6 @@
-//! Locks on real servers that are killed, stopped, restarted or emptied.
+//! Tests locks on real servers that are killed, paused, restarted or flushed. A faulty minority must neither
+//! prevent nor delay locking, and a faulty majority must produce a clear error. Many tests also check that a
+//! failed attempt leaves no stale key, which would block other clients until it expires.
 
 use std::{
     thread,
@@ -8,43 +10,48 @@ use std::{
 use redlock_core::{Error, Redlock, UnlockOutcome};
 use redlock_tests::server::{Server, eventually, everywhere, manager};
 
-/// So long that no key expires during a test.
+/// A TTL that is long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(60);
-/// For work in the background.
+/// The longest time that a test waits for background work, such as a release.
 const SOON: Duration = Duration::from_secs(30);
-/// More than a round of healthy nodes takes on a busy machine, and less than the node timeout.
+/// The time limit for an operation that must not wait for a faulty node. It is long enough for healthy nodes
+/// on a busy machine, but shorter than `NODE_TIMEOUT`.
 const QUICK: Duration = Duration::from_secs(15);
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
-const OTHER: &str = "00112233445566778899aabbccddeeff";
+/// The lock token of another client.
+const OTHER_TOKEN: &str = "00112233445566778899aabbccddeeff";
 
-/// Makes the connections, so that a fault meets a manager that is in use.
+/// Connects the manager to all servers, so that a later fault affects established connections.
 async fn warm_up(redlock: &Redlock, servers: &[Server]) {
     redlock.lock("warm up", TTL).await.expect("healthy nodes").forget();
     assert!(eventually(SOON, || servers.iter().all(|server| server.get("warm up").is_some())).await);
 }
 
-async fn in_quick_time<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
+/// Awaits `future` and checks that it took less than `QUICK`. `what` names the operation in the panic
+/// message.
+async fn assert_quick<T>(what: &str, future: impl IntoFuture<Output = T>) -> T {
     let start = Instant::now();
     let output = future.await;
     assert!(start.elapsed() < QUICK, "{what} took {:?}", start.elapsed());
     output
 }
 
-/// Every operation works and is quick, although the servers that are not `healthy` are faulty.
-async fn every_step_is_quick(redlock: &Redlock, healthy: &[Server]) {
-    let mut lock = in_quick_time("lock", redlock.try_lock("a", TTL)).await.expect("a quorum is healthy");
-    in_quick_time("extend", lock.extend(2 * TTL)).await.expect("a quorum is healthy");
+/// Checks that acquiring, extending, a contended attempt and unlocking each finish within `QUICK`. `healthy`
+/// lists the working servers, which must be exactly a quorum.
+async fn assert_all_operations_are_quick(redlock: &Redlock, healthy: &[Server]) {
+    let mut lock = assert_quick("lock", redlock.try_lock("a", TTL)).await.expect("a quorum is healthy");
+    assert_quick("extend", lock.extend(2 * TTL)).await.expect("a quorum is healthy");
     assert!(healthy.iter().all(|server| server.ttl("a") > Some(TTL)));
-    assert!(in_quick_time("contend", redlock.try_lock("a", TTL)).await.is_err());
+    assert!(assert_quick("contend", redlock.try_lock("a", TTL)).await.is_err());
     assert_eq!(
-        in_quick_time("unlock", lock.unlock()).await.expect("a quorum is healthy"),
+        assert_quick("unlock", lock.unlock()).await.expect("a quorum is healthy"),
         UnlockOutcome::Released
     );
-    assert!(everywhere(healthy, "a", None), "a quorum is all of them");
+    assert!(everywhere(healthy, "a", None), "the release needed every healthy server for its quorum");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_and_stopped_nodes_do_not_slow_a_round_down() {
+async fn killed_or_paused_minority_does_not_delay_operations() {
     for (killed, stopped) in [(1, 0), (0, 1), (1, 1)] {
         let faulty = killed + stopped;
         let mut servers = Server::start_some(2 * faulty + 1);
@@ -52,32 +59,33 @@ async fn killed_and_stopped_nodes_do_not_slow_a_round_down() {
         warm_up(&redlock, &servers).await;
         servers[..killed].iter_mut().for_each(Server::kill);
         servers[killed..faulty].iter().for_each(Server::pause);
-        every_step_is_quick(&redlock, &servers[faulty..]).await;
-        // And for a manager that has never had a reply from them.
+        assert_all_operations_are_quick(&redlock, &servers[faulty..]).await;
+        // Repeat with a new manager, which has never received a reply from the faulty servers.
         let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
-        every_step_is_quick(&redlock, &servers[faulty..]).await;
+        assert_all_operations_are_quick(&redlock, &servers[faulty..]).await;
     }
 }
 
-/// It got no request, so that there is nothing to remove.
+/// A node that never connected has received no acquire request, so it has no keys to remove. The manager must
+/// not queue releases for it, or `idle` would wait for them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_left_to_do_for_a_node_that_was_never_up() {
+async fn no_releases_are_queued_for_a_node_that_never_connected() {
     let mut servers = Server::start_some(3);
     servers[0].kill();
     let redlock = manager(&servers).build().unwrap();
     for _ in 0..100 {
         redlock.try_lock("a", TTL).await.unwrap().unlock().await.unwrap();
     }
-    in_quick_time("idle", redlock.idle()).await;
+    assert_quick("idle", redlock.idle()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_held_on_the_healthy_majority_is_contended_although_a_minority_is_dead() {
+async fn held_lock_is_reported_as_contended_despite_a_dead_minority() {
     let mut servers = Server::start_some(3);
     let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
     warm_up(&redlock, &servers).await;
     for server in &servers {
-        server.command::<()>(&["SET", "a", OTHER, "NX", "PX", "60000"]);
+        server.command::<()>(&["SET", "a", OTHER_TOKEN, "NX", "PX", "60000"]);
     }
     servers[0].kill();
     for _ in 0..20 {
@@ -87,20 +95,20 @@ async fn a_lock_held_on_the_healthy_majority_is_contended_although_a_minority_is
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_node_neither_hangs_a_contended_round_nor_keeps_a_stale_key() {
+async fn paused_node_neither_hangs_a_contended_attempt_nor_keeps_a_stale_key() {
     let servers = Server::start_some(3);
     let node_timeout = Duration::from_millis(500);
     let redlock = manager(&servers).node_timeout(node_timeout).build().unwrap();
     warm_up(&redlock, &servers).await;
-    servers[1].command::<()>(&["SET", "a", OTHER, "NX", "PX", "60000"]);
+    servers[1].command::<()>(&["SET", "a", OTHER_TOKEN, "NX", "PX", "60000"]);
     let sets: Vec<u64> = servers.iter().map(|server| server.calls("set")).collect();
     servers[0].pause();
 
-    let refused = in_quick_time("lock", redlock.try_lock("a", TTL)).await.unwrap_err();
+    let refused = assert_quick("lock", redlock.try_lock("a", TTL)).await.unwrap_err();
     assert!(matches!(refused, Error::Contended(_)), "{refused}");
-    assert!(everywhere(&servers[1..2], "a", Some(OTHER)));
+    assert!(everywhere(&servers[1..2], "a", Some(OTHER_TOKEN)));
     let removed = || servers[2].calls("set") > sets[2] && servers[2].get("a").is_none();
-    assert!(eventually(SOON, removed).await, "our key stays on the free node");
+    assert!(eventually(SOON, removed).await, "the failed attempt left its key on the free node");
 
     servers[0].resume();
     let removed = || servers[0].calls("set") > sets[0] && servers[0].get("a").is_none();
@@ -108,7 +116,7 @@ async fn a_stopped_node_neither_hangs_a_contended_round_nor_keeps_a_stale_key() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replies_after_the_validity_win_no_lock_and_leave_no_keys() {
+async fn grants_that_arrive_after_the_ttl_yield_no_lock_and_leave_no_keys() {
     let servers = Server::start_some(3);
     let ttl = Duration::from_millis(300);
     let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
@@ -117,28 +125,32 @@ async fn replies_after_the_validity_win_no_lock_and_leave_no_keys() {
     for server in &servers {
         server.command::<()>(&["CLIENT", "PAUSE", "600", "ALL"]);
     }
-    let refused = in_quick_time("lock", redlock.try_lock("a", ttl)).await.unwrap_err();
+    let refused = assert_quick("lock", redlock.try_lock("a", ttl)).await.unwrap_err();
     assert!(matches!(refused, Error::NoQuorum(_)), "{refused}");
     let removed =
         |(server, before): (&Server, &u64)| server.calls("set") > *before && server.get("a").is_none();
-    assert!(eventually(SOON, || servers.iter().zip(&sets).all(removed)).await, "a key stays");
+    assert!(
+        eventually(SOON, || servers.iter().zip(&sets).all(removed)).await,
+        "the failed attempt left a key"
+    );
     let expired: Vec<f64> = servers.iter().map(|server| server.info("stats", "expired_keys")).collect();
-    assert_eq!(expired, [0.0; 3], "the keys were released");
+    assert_eq!(expired, [0.0; 3], "the keys should be released before they expire");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_all_nodes_are_down_the_error_has_the_name_and_the_reason_of_each() {
+async fn error_lists_every_address_and_cause_when_all_nodes_are_down() {
     let mut servers = Server::start_some(3);
     let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).retry_delay(Duration::from_millis(50));
     let redlock = redlock.retry_jitter(Duration::ZERO).build().unwrap();
     warm_up(&redlock, &servers).await;
     servers.iter_mut().for_each(Server::kill);
 
-    let failed = in_quick_time("lock", redlock.lock("a", TTL).retry_count(2)).await.unwrap_err();
+    let failed = assert_quick("lock", redlock.lock("a", TTL).retry_count(2)).await.unwrap_err();
     let Error::NoQuorum(report) = &failed else { panic!("{failed}") };
     assert_eq!(report.attempts, 3);
     assert!(servers.iter().all(|server| failed.to_string().contains(&server.address())), "{failed}");
-    // The first two decide the round, and it waits for the third all the same.
+    // Two failures already rule out a quorum, but the attempt must still wait for the third, so that the
+    // error gives the cause for every node.
     for _ in 0..10 {
         let failed = redlock.try_lock("a", TTL).await.unwrap_err();
         assert_eq!(failed.to_string().matches("Connection refused").count(), 3, "{failed}");
@@ -146,13 +158,13 @@ async fn when_all_nodes_are_down_the_error_has_the_name_and_the_reason_of_each()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn when_all_nodes_are_stopped_the_round_ends_with_the_node_timeout() {
+async fn attempt_fails_at_the_node_timeout_when_all_nodes_are_paused() {
     let servers = Server::start_some(3);
     let node_timeout = Duration::from_millis(300);
     let redlock = manager(&servers).node_timeout(node_timeout).build().unwrap();
     warm_up(&redlock, &servers).await;
     servers.iter().for_each(Server::pause);
-    let failed = in_quick_time("lock", redlock.lock("a", TTL).retry_count(1)).await.unwrap_err();
+    let failed = assert_quick("lock", redlock.lock("a", TTL).retry_count(1)).await.unwrap_err();
     assert!(matches!(&failed, Error::NoQuorum(report) if report.attempts == 2), "{failed}");
     assert!(failed.to_string().contains("no answer within 300"), "{failed}");
     servers.iter().for_each(Server::resume);
@@ -162,7 +174,7 @@ async fn when_all_nodes_are_stopped_the_round_ends_with_the_node_timeout() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_works_again_by_itself_when_a_majority_is_back() {
+async fn manager_recovers_when_a_majority_restarts() {
     let mut servers = Server::start_some(3);
     let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
     warm_up(&redlock, &servers).await;
@@ -172,13 +184,13 @@ async fn a_manager_works_again_by_itself_when_a_majority_is_back() {
         assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
     }
     servers[..2].iter_mut().for_each(Server::restart);
-    let lock = in_quick_time("lock", redlock.lock("a", TTL).retry_count(1)).await.unwrap();
+    let lock = assert_quick("lock", redlock.lock("a", TTL).retry_count(1)).await.unwrap();
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     assert!(eventually(SOON, || everywhere(&servers, "a", None)).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_extension_rewrites_the_key_on_a_node_that_has_lost_it() {
+async fn extension_restores_the_key_on_a_node_that_lost_it() {
     let mut servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     let mut lock = redlock.lock(["a", "b"], TTL).await.unwrap();
@@ -188,7 +200,10 @@ async fn an_extension_rewrites_the_key_on_a_node_that_has_lost_it() {
     servers[0].command::<()>(&["FLUSHALL"]);
     lock.extend(2 * TTL).await.unwrap();
     for name in ["a", "b"] {
-        assert!(eventually(SOON, || everywhere(&servers, name, Some(&token))).await, "flushed");
+        assert!(
+            eventually(SOON, || everywhere(&servers, name, Some(&token))).await,
+            "not restored after FLUSHALL"
+        );
     }
     assert!(servers[0].ttl("a") > Some(TTL));
 
@@ -197,7 +212,7 @@ async fn an_extension_rewrites_the_key_on_a_node_that_has_lost_it() {
     let mut extensions = 0;
     while servers[1].get("a").is_none() {
         extensions += 1;
-        assert!(extensions <= 3, "not put back on the node that restarted");
+        assert!(extensions <= 3, "the key was not restored on the restarted node");
         lock.extend(2 * TTL).await.unwrap();
         eventually(Duration::from_secs(1), || servers[1].get("a").is_some()).await;
     }
@@ -207,7 +222,7 @@ async fn an_extension_rewrites_the_key_on_a_node_that_has_lost_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_outlives_the_restart_of_durable_nodes() {
+async fn lock_survives_a_restart_of_servers_with_persistence() {
     let mut servers = Server::start_some_with(3, &["--appendonly", "yes", "--appendfsync", "always"]);
     let redlock = manager(&servers).build().unwrap();
     let mut lock = redlock.lock("a", TTL).await.unwrap();
@@ -224,7 +239,7 @@ async fn a_lock_outlives_the_restart_of_durable_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_and_data_may_be_flushed_while_a_lock_is_held() {
+async fn unlock_reports_released_after_script_flush_and_not_held_after_flushall() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     for (flush, found) in
@@ -236,13 +251,15 @@ async fn scripts_and_data_may_be_flushed_while_a_lock_is_held() {
         for server in &servers {
             server.command::<()>(&flush);
         }
-        assert_eq!(in_quick_time("unlock", lock.unlock()).await.unwrap(), found, "{flush:?}");
+        assert_eq!(assert_quick("unlock", lock.unlock()).await.unwrap(), found, "{flush:?}");
         assert!(eventually(SOON, || everywhere(&servers, "a", None)).await, "{flush:?}");
     }
 }
 
+/// The extension must neither restore the deleted keys nor delete the remaining key. That key is removed only
+/// when the holder unlocks or drops the lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_a_quorum_lost_is_lost_and_its_last_key_stays_until_it_is_unlocked_or_dropped() {
+async fn extension_reports_lost_when_a_majority_lost_the_key() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     for unlock in [true, false] {
@@ -259,8 +276,8 @@ async fn a_lock_that_a_quorum_lost_is_lost_and_its_last_key_stays_until_it_is_un
         assert!(!lock.is_valid());
         redlock.lock("behind", TTL).await.unwrap().forget();
         assert!(eventually(SOON, || servers.iter().all(|server| server.get("behind").is_some())).await);
-        assert!(everywhere(&servers[..2], "a", None), "rewritten although the lock is lost");
-        assert!(everywhere(&servers[2..], "a", Some(&token)), "deleted behind the holder's back");
+        assert!(everywhere(&servers[..2], "a", None), "the keys of a lost lock were restored");
+        assert!(everywhere(&servers[2..], "a", Some(&token)), "the key was deleted before the unlock");
         if unlock {
             assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld);
         } else {
@@ -274,17 +291,17 @@ async fn a_lock_that_a_quorum_lost_is_lost_and_its_last_key_stays_until_it_is_un
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_that_is_dropped_in_mid_round_leaves_no_key() {
+async fn cancelling_an_acquire_in_flight_leaves_no_key() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).node_timeout(TTL).build().unwrap();
     warm_up(&redlock, &servers).await;
-    servers[1].command::<()>(&["SET", "a", OTHER, "NX", "PX", "60000"]);
+    servers[1].command::<()>(&["SET", "a", OTHER_TOKEN, "NX", "PX", "60000"]);
     let sets = servers[0].calls("set");
     servers[0].pause();
 
     let request = tokio::spawn(redlock.lock("a", TTL).into_future());
     assert!(eventually(SOON, || servers[2].get("a").is_some()).await);
-    assert!(!request.is_finished(), "one of three has granted, one is silent");
+    assert!(!request.is_finished(), "the attempt should still be waiting for the paused node");
     request.abort();
     assert!(request.await.unwrap_err().is_cancelled());
 
@@ -292,11 +309,11 @@ async fn a_request_that_is_dropped_in_mid_round_leaves_no_key() {
     servers[0].resume();
     let removed = || servers[0].calls("set") > sets && servers[0].get("a").is_none();
     assert!(eventually(SOON, removed).await, "the late SET left a stale key");
-    assert!(everywhere(&servers[1..2], "a", Some(OTHER)));
+    assert!(everywhere(&servers[1..2], "a", Some(OTHER_TOKEN)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dropped_lock_is_released_in_the_background_from_any_thread() {
+async fn dropped_lock_is_released_in_the_background_from_any_thread() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     for own_thread in [false, true] {

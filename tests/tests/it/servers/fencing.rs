@@ -1,4 +1,7 @@
-//! Counters for fencing tokens on real servers: where they are, what they hold, and what is refused.
+//! Tests the counters from which real servers issue fencing tokens. Each resource has a counter in a separate
+//! key, such as `{x}:fence` for the resource `x`. A fenced acquire increments the counter, or sets it to the
+//! client's proposal if that is higher. The tests send requests directly to one backend, without a lock
+//! manager, and then check the keys on the server.
 
 use std::{
     collections::BTreeSet,
@@ -22,13 +25,16 @@ use redlock_tests::{
 const TTL: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const SOON: Duration = Duration::from_secs(10);
-const MAX: u64 = (1 << 53) - 1;
-/// With braces in every place.
+/// The highest fencing token. Lua numbers are doubles, which cannot represent all larger integers exactly.
+const MAX_FENCE: u64 = (1 << 53) - 1;
+/// Resource names for testing how counter keys are derived. Most contain braces, which Redis Cluster uses to
+/// mark a hash tag.
 const NAMES: [&str; 8] = ["a", "{a}", "a{b", "a{b}c{d}", "x:{a}", "{a}:fence", "{{a}}", "a b\n"];
-/// Names with a brace, but without a hash tag.
+/// Resource names that contain `}` but no valid hash tag. On a Cluster, their counters cannot be placed in
+/// the same slot as the resource.
 const ODD_NAMES: [&str; 4] = ["a}b", "{}x", "}a{", "a{}{b}"];
 
-/// A client of one node, with a token of its own.
+/// A client that sends requests directly to one node, with its own lock token.
 struct Client {
     node: Arc<dyn LockBackend>,
     token: Token,
@@ -43,6 +49,7 @@ impl Client {
         Self::new(&Adapter::RedisRs.open(&server.url()), digit)
     }
 
+    /// Sends a fenced acquire, and returns the counter's value, or 0 if the node refused.
     async fn acquire(&self, names: impl Into<Resources>, proposal: u64) -> Result<u64, BackendError> {
         let names = names.into();
         let acquire = Acquire::new(&names, &self.token, TTL, SOON);
@@ -50,6 +57,7 @@ impl Client {
         self.node.acquire_fenced(acquire).await.map(counter)
     }
 
+    /// Raises the counters to at least `to`, and returns the highest counter, or 0 if the node refused.
     async fn raise(&self, names: impl Into<Resources>, to: u64) -> Result<u64, BackendError> {
         let (names, to) = (names.into(), NonZeroU64::new(to).unwrap());
         self.node.raise(Raise::new(&names, &self.token, to, Some(DAY), SOON)).await.map(counter)
@@ -60,7 +68,7 @@ impl Client {
     }
 }
 
-/// 0 for a refusal.
+/// Returns the counter in a reply, or 0 if the node refused the request.
 fn counter(reply: FencedReply) -> u64 {
     match reply {
         FencedReply::Granted { counter } => counter.get(),
@@ -68,18 +76,20 @@ fn counter(reply: FencedReply) -> u64 {
     }
 }
 
-fn key(resource: &str) -> String {
+/// Returns the key that stores the fencing counter of `resource`.
+fn counter_key(resource: &str) -> String {
     SideKey::counter(resource).to_string()
 }
 
-fn rejected(reply: Result<u64, BackendError>, text: &str) {
+/// Checks that `reply` is a `Rejected` error whose message contains `text`.
+fn assert_rejected(reply: Result<u64, BackendError>, text: &str) {
     let error = reply.unwrap_err();
     assert_eq!(error.kind(), BackendErrorKind::Rejected, "{error}");
     assert!(error.message().contains(text), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_counter_is_a_number_beside_its_key_and_outlives_it() {
+async fn counter_is_stored_in_its_own_key_and_outlives_the_lock() {
     let server = Server::start();
     let a = Client::of(&server, 'a');
     let proposal = 1_764_000_000_123_457;
@@ -98,7 +108,7 @@ async fn a_counter_is_a_number_beside_its_key_and_outlives_it() {
     let forever = AcquireFenced::new(Acquire::new(&y, &a.token, TTL, SOON), 5, None);
     assert_eq!(a.node.acquire_fenced(forever).await.map(counter).unwrap(), 5);
     assert_eq!(server.command::<i64>(&["PTTL", "{y}:fence"]), -1);
-    // An extension keeps the counter alive, also when it does not raise it.
+    // An extension resets the counter's TTL, even if it does not raise the counter's value.
     for to in [fence, NonZeroU64::MIN] {
         let extend = Raise::extending(Extend::new(&y, &a.token, 2 * TTL, SOON), to, Some(DAY));
         assert_eq!(a.node.raise(extend).await.map(counter).unwrap(), 7);
@@ -109,7 +119,7 @@ async fn a_counter_is_a_number_beside_its_key_and_outlives_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_name_has_a_counter_of_its_own() {
+async fn every_resource_name_has_its_own_counter() {
     let server = Server::start();
     let a = Client::of(&server, 'a');
     let names: Vec<_> = NAMES.iter().chain(&ODD_NAMES).filter(|name| **name != "{a}:fence").collect();
@@ -117,35 +127,35 @@ async fn each_name_has_a_counter_of_its_own() {
         assert_eq!(a.acquire(**name, number).await.unwrap(), number, "{name}");
     }
     for (number, name) in (100..).zip(&names) {
-        assert_eq!(server.get(&key(name)), Some(number.to_string()), "{name}");
+        assert_eq!(server.get(&counter_key(name)), Some(number.to_string()), "{name}");
         assert_eq!(server.get(name).as_deref(), Some(a.token.as_str()), "{name}");
     }
     assert_eq!(server.command::<usize>(&["DBSIZE"]), 2 * names.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn several_resources_get_one_number_at_one_instant() {
+async fn multi_resource_lock_sets_all_counters_atomically_to_one_value() {
     let server = Server::start();
     let [a, b] = ['a', 'b'].map(|digit| Client::of(&server, digit));
     assert_eq!(a.acquire("y", 41).await.unwrap(), 41);
     assert_eq!(b.acquire(["x", "y", "z"], 0).await.unwrap(), 0);
-    assert_eq!(server.command::<usize>(&["DBSIZE"]), 2, "refused, and nothing is changed");
+    assert_eq!(server.command::<usize>(&["DBSIZE"]), 2, "a refused acquire should write no keys");
     a.release("y").await;
     assert_eq!(b.acquire(["x", "y", "z"], 0).await.unwrap(), 42);
     for name in ["x", "y", "z"] {
-        assert_eq!(server.get(&key(name)).as_deref(), Some("42"));
+        assert_eq!(server.get(&counter_key(name)).as_deref(), Some("42"));
     }
-    assert_eq!(b.acquire(["x", "y", "z"], 100).await.unwrap(), 42, "a repeat");
+    assert_eq!(b.acquire(["x", "y", "z"], 100).await.unwrap(), 42, "a repeated acquire keeps the counter");
     assert_eq!(b.raise(["x", "z"], 50).await.unwrap(), 50);
-    assert_eq!(b.raise(["x", "y", "z"], 45).await.unwrap(), 50, "one of them is higher");
-    assert_eq!(server.get(&key("y")).as_deref(), Some("45"));
+    assert_eq!(b.raise(["x", "y", "z"], 45).await.unwrap(), 50, "the highest counter is returned");
+    assert_eq!(server.get(&counter_key("y")).as_deref(), Some("45"));
     server.command::<()>(&["DEL", "z"]);
     assert_eq!(b.raise(["x", "y", "z"], 60).await.unwrap(), 0);
-    assert_eq!(server.get(&key("x")).as_deref(), Some("50"));
+    assert_eq!(server.get(&counter_key("x")).as_deref(), Some("50"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_a_cluster_a_counter_is_in_its_resources_slot() {
+async fn counter_shares_the_cluster_slot_of_its_resource() {
     let cluster = Cluster::start(3, &[]);
     let urls = cluster.urls();
     let redis_rs: Arc<dyn LockBackend> = Arc::new(RedisBackend::open_cluster(urls.clone()).unwrap());
@@ -158,9 +168,9 @@ async fn on_a_cluster_a_counter_is_in_its_resources_slot() {
         let many: Vec<String> = (0..20).map(|number| format!("key {number}")).collect();
         for name in NAMES.iter().copied().filter(|name| *name != "{a}:fence").chain(many.iter().map(|s| &**s))
         {
-            assert_eq!(slot(&key(name)), slot(name), "{name}");
+            assert_eq!(slot(&counter_key(name)), slot(name), "{name}");
             let number = a.acquire(name, 0).await.unwrap();
-            assert_eq!(cluster.get(&key(name)), Some(number.to_string()), "{name}");
+            assert_eq!(cluster.get(&counter_key(name)), Some(number.to_string()), "{name}");
             assert_eq!(a.raise(name, number + 5).await.unwrap(), number + 5);
             assert_eq!(a.release(name).await, ReleaseReply::Removed);
             owners.insert(cluster.owner(name));
@@ -168,30 +178,31 @@ async fn on_a_cluster_a_counter_is_in_its_resources_slot() {
         assert_eq!(owners.len(), 3);
         let several = ["{account:1}:balance", "{account:1}:history"];
         let number = a.acquire(several, 0).await.unwrap();
-        assert!(several.iter().all(|name| cluster.get(&key(name)) == Some(number.to_string())));
+        assert!(several.iter().all(|name| cluster.get(&counter_key(name)) == Some(number.to_string())));
         a.release(several).await;
 
         for name in ODD_NAMES {
-            rejected(a.acquire(name, 0).await, "CROSSSLOT");
+            assert_rejected(a.acquire(name, 0).await, "CROSSSLOT");
             let plain = name.into();
             let acquired = a.node.acquire(Acquire::new(&plain, &a.token, TTL, SOON)).await.unwrap();
             assert_eq!(
                 acquired,
                 AcquireReply::Granted,
-                "the rejected one has written nothing, and this works"
+                "an acquire without fencing should still succeed for this name"
             );
             a.release(name).await;
         }
-        rejected(a.acquire(["a", "b"], 0).await, "CROSSSLOT");
+        assert_rejected(a.acquire(["a", "b"], 0).await, "CROSSSLOT");
     }
 }
 
-/// As in docs/servers.md.
+/// The commands that `docs/servers.md` tells operators to grant for fenced locks.
 const COMMANDS: [&str; 7] = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+time"];
+/// The ACL key patterns for the lock keys and for their counters.
 const PATTERNS: [&str; 2] = ["~locks:*", "~{locks:*"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_user_of_the_manual_can_fence_and_each_of_its_permissions_is_needed() {
+async fn documented_permissions_for_fencing_are_sufficient_and_all_required() {
     let server = Server::start();
     let allow = |rules: &[&str]| {
         let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret"];
@@ -208,7 +219,7 @@ async fn the_user_of_the_manual_can_fence_and_each_of_its_permissions_is_needed(
         if acquired.is_err() {
             assert_eq!(server.command::<u64>(&["DBSIZE"]), 0, "{missing:?}");
         }
-        // The others use keys that exist in any case.
+        // Write the key as the admin user, so that the remaining requests find it even if the acquire failed.
         server.command::<()>(&["SET", name, a.token.as_str(), "PX", "1000"]);
         let resources = name.into();
         let extend = Extend::new(&resources, &a.token, TTL, SOON);
@@ -230,7 +241,7 @@ async fn the_user_of_the_manual_can_fence_and_each_of_its_permissions_is_needed(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_counter_is_rejected_with_its_key_and_nothing_is_changed() {
+async fn invalid_counter_value_is_rejected_and_nothing_is_written() {
     let server = Server::start();
     let token = "0".repeat(39) + "1";
     let garbage = [
@@ -253,14 +264,14 @@ async fn what_is_no_counter_is_rejected_with_its_key_and_nothing_is_changed() {
         for value in garbage {
             server.command::<()>(&["FLUSHALL"]);
             server.command::<()>(&["SET", "{x}:fence", value]);
-            let at = "FENCE no counter is stored at {x}:fence";
-            rejected(a.acquire("x", 5).await, at);
-            rejected(a.acquire(["y", "x"], 5).await, at);
+            let message = "FENCE no counter is stored at {x}:fence";
+            assert_rejected(a.acquire("x", 5).await, message);
+            assert_rejected(a.acquire(["y", "x"], 5).await, message);
             assert_eq!(server.command::<u64>(&["DBSIZE"]), 1, "{value:?}");
             server.command::<()>(&["MSET", "x", a.token.as_str(), "y", a.token.as_str()]);
-            rejected(a.acquire("x", 5).await, at);
-            rejected(a.raise("x", 5).await, at);
-            rejected(a.raise(["y", "x"], 5).await, at);
+            assert_rejected(a.acquire("x", 5).await, message);
+            assert_rejected(a.raise("x", 5).await, message);
+            assert_rejected(a.raise(["y", "x"], 5).await, message);
             assert_eq!(server.get("{x}:fence").as_deref(), Some(value));
             assert_eq!(server.command::<u64>(&["DBSIZE"]), 3, "{value:?}");
         }
@@ -268,71 +279,72 @@ async fn what_is_no_counter_is_rejected_with_its_key_and_nothing_is_changed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_and_counters_of_another_type_are_rejected_and_nothing_is_changed() {
+async fn key_or_counter_of_another_type_is_rejected_and_nothing_is_written() {
     let server = Server::start();
     let a = Client::of(&server, 'a');
     for wrong in ["x", "{x}:fence"] {
         server.command::<()>(&["FLUSHALL"]);
         server.command::<()>(&["RPUSH", wrong, "a list"]);
-        rejected(a.acquire("x", 5).await, "WRONGTYPE");
-        rejected(a.acquire(["y", "x"], 5).await, "WRONGTYPE");
+        assert_rejected(a.acquire("x", 5).await, "WRONGTYPE");
+        assert_rejected(a.acquire(["y", "x"], 5).await, "WRONGTYPE");
         assert_eq!(server.command::<u64>(&["DBSIZE"]), 1);
         server.command::<()>(&["SET", "y", a.token.as_str()]);
         if wrong != "x" {
             server.command::<()>(&["SET", "x", a.token.as_str()]);
         }
-        rejected(a.raise("x", 5).await, "WRONGTYPE");
-        rejected(a.raise(["y", "x"], 5).await, "WRONGTYPE");
+        assert_rejected(a.raise("x", 5).await, "WRONGTYPE");
+        assert_rejected(a.raise(["y", "x"], 5).await, "WRONGTYPE");
         assert_eq!(server.get("{y}:fence"), None);
         assert_eq!(server.command::<String>(&["TYPE", wrong]), "list");
     }
 }
 
-/// Whoever names a resource like a counter gets no wrong number, and nobody else does.
+/// A resource named `{x}:fence` uses the same key as the counter of `x`. The two locks then block each other,
+/// but neither client may receive a wrong fencing token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_resource_with_the_name_of_a_counter_is_in_the_way_and_harmless() {
+async fn resource_named_like_a_counter_cannot_corrupt_fencing_tokens() {
     let server = Server::start();
     let [a, b] = ['1', 'b'].map(|digit| Client::of(&server, digit));
     assert_eq!(a.acquire("{x}:fence", 5).await.unwrap(), 5);
-    rejected(b.acquire("x", 5).await, "FENCE no counter is stored at {x}:fence");
+    assert_rejected(b.acquire("x", 5).await, "FENCE no counter is stored at {x}:fence");
     assert_eq!(a.release("{x}:fence").await, ReleaseReply::Removed);
     assert_eq!(b.acquire("x", 5).await.unwrap(), 5);
-    assert_eq!(a.acquire("{x}:fence", 7).await.unwrap(), 0, "refused: the counter is in the way");
+    assert_eq!(a.acquire("{x}:fence", 7).await.unwrap(), 0, "the counter of x occupies this key");
     assert_eq!(a.release("{x}:fence").await, ReleaseReply::NotHeld);
     assert_eq!(b.raise("x", 6).await.unwrap(), 6);
     b.release("x").await;
 
     server.command::<()>(&["FLUSHALL"]);
     for names in [["x", "{x}:fence"], ["{x}:fence", "x"]] {
-        rejected(a.acquire(names, 5).await, "FENCE {x}:fence is a counter, too");
+        assert_rejected(a.acquire(names, 5).await, "FENCE {x}:fence is a counter, too");
         assert_eq!(server.command::<u64>(&["DBSIZE"]), 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn numbers_are_exact_up_to_the_highest_and_none_follows_it() {
+async fn counters_are_exact_up_to_the_maximum_and_never_exceed_it() {
     let server = Server::start();
     let [a, b] = ['a', 'b'].map(|digit| Client::of(&server, digit));
     for names in [&["x"][..], &["x", "y"]] {
         server.command::<()>(&["FLUSHALL"]);
-        for number in [(1 << 52) + 1, MAX - 3, MAX - 1] {
+        for number in [(1 << 52) + 1, MAX_FENCE - 3, MAX_FENCE - 1] {
             server.command::<()>(&["SET", "{x}:fence", &(number - 1).to_string()]);
             assert_eq!(a.acquire(names, 0).await.unwrap(), number);
             assert_eq!(server.get("{x}:fence"), Some(number.to_string()));
             assert_eq!(a.raise(names, number + 1).await.unwrap(), number + 1);
             assert_eq!(server.get("{x}:fence"), Some((number + 1).to_string()));
-            rejected(a.raise(names, MAX + 1).await, "FENCE the fencing token is too high");
+            assert_rejected(a.raise(names, MAX_FENCE + 1).await, "FENCE the fencing token is too high");
             a.release(names).await;
         }
-        rejected(b.acquire(names, 0).await, "FENCE no number is left");
-        rejected(b.acquire(names, u64::MAX).await, "FENCE no number is left");
-        assert_eq!(server.get("{x}:fence"), Some(MAX.to_string()));
+        assert_rejected(b.acquire(names, 0).await, "FENCE no number is left");
+        assert_rejected(b.acquire(names, u64::MAX).await, "FENCE no number is left");
+        assert_eq!(server.get("{x}:fence"), Some(MAX_FENCE.to_string()));
         assert_eq!(server.get("x"), None);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proposal_is_limited_by_the_servers_clock() {
+async fn proposal_is_capped_at_one_second_ahead_of_the_server_clock() {
     let server = Server::start();
     let now = || u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros()).unwrap();
     let a = Client::of(&server, 'a');
@@ -345,9 +357,10 @@ async fn a_proposal_is_limited_by_the_servers_clock() {
     }
 }
 
-/// What `docs/fencing.md` says about a counter that is evicted: the next grant has only its proposal.
+/// A server can lose a counter, for example through eviction (see `docs/fencing.md`). The current holder
+/// restores the counter by raising it. Otherwise the next grant starts from the client's proposal, or from 1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_counter_that_is_lost_begins_anew_and_a_holder_brings_it_back() {
+async fn lost_counter_restarts_unless_the_holder_restores_it() {
     let server = Server::start();
     let [a, b] = ['a', 'b'].map(|digit| Client::of(&server, digit));
     assert_eq!(a.acquire("x", 100).await.unwrap(), 100);
@@ -355,23 +368,26 @@ async fn a_counter_that_is_lost_begins_anew_and_a_holder_brings_it_back() {
     assert_eq!(a.raise("x", 100).await.unwrap(), 100);
     assert_eq!(server.get("{x}:fence").as_deref(), Some("100"));
     server.command::<()>(&["DEL", "{x}:fence"]);
-    assert_eq!(a.acquire("x", 90).await.unwrap(), 90, "a grant has a number, though the key was there");
+    assert_eq!(a.acquire("x", 90).await.unwrap(), 90, "a repeated acquire recreates a lost counter");
     a.release("x").await;
     server.command::<()>(&["DEL", "{x}:fence"]);
     assert_eq!(b.acquire("x", 0).await.unwrap(), 1);
 }
 
+/// Also checks that the node knows the server's identity after its first grant. The manager needs the
+/// identity to count only one vote if two nodes lead to the same server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_its_scripts_serves_and_is_known_at_its_first_grant() {
+async fn fenced_requests_recover_after_script_flush() {
     let server = Server::start();
     let a = Client::of(&server, 'a');
     assert_eq!(a.acquire("x", 5).await.unwrap(), 5);
-    assert!(a.node.server().is_some(), "one server behind two nodes has one vote");
+    assert!(a.node.server().is_some(), "the first grant should identify the server");
     server.command::<()>(&["SCRIPT", "FLUSH"]);
     assert_eq!(a.raise("x", 6).await.unwrap(), 6);
     server.command::<()>(&["SCRIPT", "FLUSH"]);
-    if server.tells_permissions() {
-        // By its hash. A lock manager sends it again, unless its release is behind it already.
+    if server.scripts_can_check_acl() {
+        // The node calls the flushed script by its hash, so this request fails with a transient error. A lock
+        // manager would resend the request, unless it had already sent the release for this lock token.
         let error = a.acquire("x", 9).await.unwrap_err();
         assert_eq!(error.kind(), BackendErrorKind::Transient, "{error}");
     }
@@ -380,7 +396,7 @@ async fn a_server_without_its_scripts_serves_and_is_known_at_its_first_grant() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_has_the_numbers_of_its_primary() {
+async fn replica_receives_the_same_counters_as_its_primary() {
     let primary = Server::start_with(&["--repl-diskless-sync-delay", "0"]);
     let replica = Server::start_with(&["--replicaof", "127.0.0.1", &primary.port().to_string()]);
     let linked = || replica.command::<String>(&["INFO", "replication"]).contains("master_link_status:up");

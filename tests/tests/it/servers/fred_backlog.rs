@@ -1,5 +1,6 @@
-//! A node over the caller's fred client stops sending to a stopped server, because fred keeps every
-//! unanswered request in memory.
+//! Tests the limit on unanswered requests for a node that uses a caller-managed fred client. fred keeps every
+//! unanswered request in memory, so the node must stop sending to an unresponsive server. The tests pause a
+//! server, fill this backlog, and check which requests the node still sends.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use redlock_tests::{
     server::{Server, eventually},
 };
 
-/// This is so long that no key expires during a test.
+/// A TTL that is long enough that no key expires during a test.
 const TTL: Duration = Duration::from_secs(600);
 
 async fn over_a_client(url: &str) -> FredBackend {
@@ -29,7 +30,7 @@ fn manager(node: &FredBackend) -> Redlock {
     Redlock::builder(TokioRuntime::current()).node(node.clone()).build().unwrap()
 }
 
-/// Lets requests for `key` time out until the node refuses to send more of them.
+/// Sends requests for `key` to a paused server, and lets them time out, until the node refuses to send more.
 async fn fill_backlog(node: &FredBackend, key: &str) {
     let (key, token) = (Resources::from(key), "0".repeat(40).parse().unwrap());
     for _ in 0..20 {
@@ -61,7 +62,7 @@ async fn full_backlog_refuses_requests_and_a_refused_release_is_retried() {
 }
 
 #[tokio::test]
-async fn full_backlog_ends_when_the_client_reconnects() {
+async fn full_backlog_is_cleared_when_the_client_reconnects() {
     let mut server = Server::start();
     let node = over_a_client(&server.url()).await;
     server.pause();
@@ -76,7 +77,8 @@ async fn full_backlog_ends_when_the_client_reconnects() {
 #[tokio::test]
 async fn full_backlog_of_one_master_leaves_the_other_masters_available() {
     let cluster = Cluster::start(2, &[]);
-    // A master that notices the stopped one replies `CLUSTERDOWN`, so it must not notice during the test.
+    // Keep the running primary from detecting that the other primary is paused. It would otherwise answer
+    // every request with `CLUSTERDOWN`.
     for server in &cluster.servers {
         server.command::<()>(&["CONFIG", "SET", "cluster-node-timeout", "600000"]);
     }
@@ -88,7 +90,8 @@ async fn full_backlog_of_one_master_leaves_the_other_masters_available() {
     assert_sends_all(&node, "b").await;
 }
 
-/// Checks that the node sends more requests for `key` than its occasional probes would explain.
+/// Checks that ten consecutive requests for `key` succeed. One success would prove nothing, because a node
+/// with a full backlog still lets an occasional request through as a probe.
 async fn assert_sends_all(node: &FredBackend, key: &str) {
     let (key, token) = (Resources::from(key), "0".repeat(40).parse().unwrap());
     for _ in 0..10 {

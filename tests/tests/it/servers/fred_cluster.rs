@@ -1,4 +1,6 @@
-//! A node that is a Redis Cluster, through fred.
+//! Tests the fred backend with a whole Redis Cluster as a single node. The tests check that requests go
+//! straight to the primary that owns the key's slot, and that the node copes with a slot migration and a
+//! failover. `cluster.rs` has the tests for redis-rs.
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use super::cluster::recovers_from_a_hung_primary;
 
 const TTL: Duration = Duration::from_secs(60);
 
-/// Two servers, each with half of the slots.
+/// Starts a Cluster of two primaries, each with half of the slots.
 fn start() -> Cluster {
     Cluster::start(2, &[])
 }
@@ -22,11 +24,12 @@ fn url(cluster: &Cluster) -> String {
     format!("redis-cluster://{}", cluster.servers[0].address())
 }
 
-fn keys(cluster: &Cluster) -> Vec<usize> {
+/// Returns the number of keys on each server.
+fn key_counts(cluster: &Cluster) -> Vec<usize> {
     cluster.servers.iter().map(|server| server.command(&["DBSIZE"])).collect()
 }
 
-/// How often a server has redirected a client to the other one.
+/// Returns the total number of `MOVED` and `ASK` redirections that the servers have sent.
 fn redirections(cluster: &Cluster) -> usize {
     let moved = |server: &Server| {
         let errors: String = server.command(&["INFO", "errorstats"]);
@@ -38,22 +41,23 @@ fn redirections(cluster: &Cluster) -> usize {
     cluster.servers.iter().map(moved).sum()
 }
 
-/// The same by a client of the user's.
-fn by_client(cluster: &Cluster) -> FredBackend {
+/// Creates a node for the Cluster from an existing fred client instead of from a URL.
+fn node_from_client(cluster: &Cluster) -> FredBackend {
     FredBackend::from_client(&Client::new(Config::from_url(&url(cluster)).unwrap(), None, None, None))
 }
 
+/// Also checks that a lock on keys in different slots is rejected with `CROSSSLOT`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_key_goes_to_the_server_of_its_slot_and_follows_it() {
+async fn requests_reach_the_slot_owner_without_redirection() {
     let cluster = start();
-    for node in [FredBackend::open(&url(&cluster)).unwrap(), by_client(&cluster)] {
+    for node in [FredBackend::open(&url(&cluster)).unwrap(), node_from_client(&cluster)] {
         let redlock = Redlock::builder(TokioRuntime::current()).node(node).build().unwrap();
         let mut locks = Vec::new();
         for number in 0..20 {
             let names = [format!("{{{number}}}:a"), format!("{{{number}}}:b")];
             locks.push(redlock.try_lock(&names[..], TTL).await.unwrap());
         }
-        let keys = keys(&cluster);
+        let keys = key_counts(&cluster);
         assert!(keys.iter().all(|keys| *keys > 0) && keys.iter().sum::<usize>() == 40, "{keys:?}");
         for lock in &mut locks {
             lock.extend(2 * TTL).await.unwrap();
@@ -61,7 +65,7 @@ async fn every_key_goes_to_the_server_of_its_slot_and_follows_it() {
         for lock in locks {
             assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         }
-        assert_eq!((self::keys(&cluster), redirections(&cluster)), (vec![0, 0], 0));
+        assert_eq!((key_counts(&cluster), redirections(&cluster)), (vec![0, 0], 0));
 
         let failed = redlock.lock(["a", "b"], TTL).await.unwrap_err();
         assert!(matches!(failed, Error::Rejected(_)) && failed.to_string().contains("CROSSSLOT"), "{failed}");
@@ -69,12 +73,12 @@ async fn every_key_goes_to_the_server_of_its_slot_and_follows_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slot_may_move_under_a_lock() {
+async fn locking_fails_during_a_slot_migration_and_works_afterwards() {
     let cluster = start();
     let [from, to] = &cluster.servers[..] else { panic!("two servers") };
     let ids = [from, to].map(|server| server.command::<String>(&["CLUSTER", "MYID"]));
-    let nodes = [FredBackend::open(&url(&cluster)).unwrap(), by_client(&cluster)];
-    // Two names in slots of the first server.
+    let nodes = [FredBackend::open(&url(&cluster)).unwrap(), node_from_client(&cluster)];
+    // Pick one name for each node. Both must belong to the first server, which owns the slots below 8192.
     let names = (0..).map(|number| format!("key {number}"));
     let slot = |name: &String| from.command::<u16>(&["CLUSTER", "KEYSLOT", name]);
     let names: Vec<_> = names.filter(|name| slot(name) < 8192).take(2).collect();
@@ -84,7 +88,8 @@ async fn a_slot_may_move_under_a_lock() {
         redlock.lock(format!("{{{name}}}:warm up"), TTL).await.unwrap().unlock().await.unwrap();
         to.command::<()>(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &ids[0]]);
         from.command::<()>(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &ids[1]]);
-        // fred does not follow ASK; it must survive it.
+        // While the slot migrates, the old owner replies `ASK`. fred does not follow that redirection, so the
+        // call fails, but the node must remain usable.
         let failed = redlock.lock(name, TTL).retry_count(1).await.unwrap_err();
         assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
         assert!(failed.to_string().contains("being moved"), "{failed}");
@@ -107,6 +112,6 @@ fn open_all(cluster: &Cluster) -> FredBackend {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hung_primary_is_replaced_by_its_promoted_replica_if_no_other_primary_is_in_use() {
+async fn node_fails_over_from_a_hung_primary_without_other_traffic() {
     recovers_from_a_hung_primary(open_all, false).await;
 }

@@ -1,4 +1,5 @@
-//! Inspecting keys: readable for people, and without any effect on the server.
+//! Tests `inspect`, which reports who holds a key without changing anything on the server. The tests cover
+//! both the reply of a single node and the result that a lock manager combines from a majority of its nodes.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
 #[tokio::test]
-async fn a_node_shows_what_is_stored_at_each_key() {
+async fn node_reports_the_holder_and_remaining_ttl_of_each_key() {
     let server = Server::start();
     let nodes: [Box<dyn LockBackend>; 2] = [
         Box::new(RedisBackend::open(server.url()).unwrap()),
@@ -33,7 +34,7 @@ async fn a_node_shows_what_is_stored_at_each_key() {
 }
 
 #[tokio::test]
-async fn values_of_other_clients_are_shown_and_keys_of_other_types_are_rejected() {
+async fn inspect_shows_foreign_values_and_rejects_other_key_types() {
     let server = Server::start();
     let node = RedisBackend::open(server.url()).unwrap();
     server.command::<()>(&["SET", "eternal", "\u{e9}t\u{e9} of another client"]);
@@ -47,7 +48,7 @@ async fn values_of_other_clients_are_shown_and_keys_of_other_types_are_rejected(
 }
 
 #[tokio::test]
-async fn most_servers_say_who_holds_a_lock_and_too_few_are_an_error() {
+async fn inspect_reports_the_holder_only_while_a_majority_replies() {
     let mut servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     let lock = redlock.lock("x", TTL).await.unwrap();

@@ -1,6 +1,8 @@
-//! The example `leader`, as processes on real servers: who dies or loses its servers is followed.
+//! Tests the `leader` example as separate processes on real servers. Each test starts several candidates and
+//! reads their output to learn which process leads, and in which term. A new leader with a higher term must
+//! be elected after the leader is killed or loses contact with a majority of the servers.
 
-#![allow(clippy::print_stdout, reason = "the figures of the example's docs")]
+#![allow(clippy::print_stdout, reason = "prints the failover times for the example's documentation")]
 
 use std::{
     io::{BufRead, BufReader},
@@ -14,31 +16,32 @@ use redlock_tests::server::{Server, everywhere};
 
 use crate::{built::built, cli::process::soon};
 
-/// That of the example.
+/// The TTL that `examples/leader/main.rs` uses for its lock.
 const TTL: Duration = Duration::from_secs(3);
-/// For what is bound to happen: a machine may be busy.
+/// The longest time that a test waits for an expected event. It is generous because the machine may be busy.
 const LONG: Duration = Duration::from_secs(30);
 
 #[test]
-fn a_leader_that_is_killed_is_followed_by_one_of_a_higher_term() {
+fn killed_leader_is_replaced_with_a_higher_term() {
     let servers = Server::start_some(3);
     let mut candidates = Candidates::start(&servers, 3);
-    let first = candidates.next_leads();
+    let first = candidates.next_leader();
     candidates.kill(first.process);
     let killed = Instant::now();
-    let second = candidates.next_leads();
+    let second = candidates.next_leader();
     println!("another one led {} ms after the kill", killed.elapsed().as_millis());
     assert_ne!(second.process, first.process);
     assert!(second.term > first.term, "{first:?} {second:?}");
 }
 
 #[test]
-fn a_leader_outlives_a_minority_of_its_servers_and_gives_up_with_the_majority() {
+fn leader_survives_losing_a_minority_and_steps_down_without_a_majority() {
     let mut servers = Server::start_some(3);
     let candidates = Candidates::start(&servers, 2);
-    let first = candidates.next_leads();
-    // Two candidates may split the servers at first, so that the winner has two of three. Its first extension
-    // puts its key on the third.
+    let first = candidates.next_leader();
+    // If both candidates started at once, the winner may hold the key on only two of the three servers, and
+    // killing one of those would cost it the lock. Wait until its first extension has written the key to the
+    // third server.
     assert!(soon(|| servers[1].get("leader").is_some_and(|key| everywhere(&servers, "leader", Some(&key)))));
     servers[0].kill();
     let mut left = TTL;
@@ -47,29 +50,29 @@ fn a_leader_outlives_a_minority_of_its_servers_and_gives_up_with_the_majority() 
         left > before
     };
     assert!(soon(is_extended));
-    assert_eq!(candidates.next(Duration::ZERO), None, "it still leads");
+    assert_eq!(candidates.next(Duration::ZERO), None, "the leader should survive the loss of one server");
 
     let cut = Instant::now();
     servers[1].pause();
-    let end = candidates.next(LONG).expect("nobody leads without a majority");
+    let end = candidates.next(LONG).expect("the leader should step down without a majority");
     assert_eq!(end, Event { leads: false, ..first }, "{first:?}");
     println!("it gave up {} ms after the majority was lost", cut.elapsed().as_millis());
-    assert_eq!(candidates.next(TTL / 2), None, "nobody leads");
+    assert_eq!(candidates.next(TTL / 2), None, "no candidate should lead without a majority");
 
     let back = Instant::now();
     servers[1].resume();
-    let second = candidates.next_leads();
+    let second = candidates.next_leader();
     println!("another one led {} ms after the majority was back", back.elapsed().as_millis());
     assert!(second.term > first.term, "{first:?} {second:?}");
 }
 
-/// Processes, which end when this is dropped.
+/// Running processes of the `leader` example. Dropping this value kills them.
 struct Candidates {
     processes: Vec<Child>,
     events: Receiver<Event>,
 }
 
-/// A candidate leads, or does not any more.
+/// A candidate's announcement that it has become the leader, or that it has stopped leading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Event {
     process: u32,
@@ -86,7 +89,7 @@ impl Candidates {
             command.args(servers.iter().map(Server::url)).stdout(Stdio::piped());
             let mut process = command.spawn().unwrap();
             let (lines, sender) = (BufReader::new(process.stdout.take().unwrap()), sender.clone());
-            thread::spawn(move || report(lines, &sender));
+            thread::spawn(move || forward_events(lines, &sender));
             process
         };
         Self { processes: (0..number).map(start).collect(), events }
@@ -98,6 +101,7 @@ impl Candidates {
         candidate.wait().unwrap();
     }
 
+    /// Waits for the next event from any candidate, and returns `None` if none arrives in time.
     fn next(&self, within: Duration) -> Option<Event> {
         match self.events.recv_timeout(within) {
             Ok(event) => Some(event),
@@ -106,8 +110,9 @@ impl Candidates {
         }
     }
 
-    fn next_leads(&self) -> Event {
-        let event = self.next(LONG).expect("nobody leads");
+    /// Waits for the next event, and checks that it announces a new leader.
+    fn next_leader(&self) -> Event {
+        let event = self.next(LONG).expect("a candidate should become the leader");
         assert!(event.leads, "{event:?}");
         event
     }
@@ -122,8 +127,9 @@ impl Drop for Candidates {
     }
 }
 
-/// Sends an event for each line, such as `process 42 no longer leads, term 7`.
-fn report(lines: impl BufRead, events: &Sender<Event>) {
+/// Parses each line of a candidate's output, such as `process 42 no longer leads, term 7`, and sends it to
+/// `events`.
+fn forward_events(lines: impl BufRead, events: &Sender<Event>) {
     for line in lines.lines().map_while(Result::ok) {
         let mut numbers = line.split([' ', ',']).filter_map(|word| word.parse::<u64>().ok());
         let (process, term) = (numbers.next().unwrap(), numbers.next().unwrap());

@@ -1,4 +1,6 @@
-//! Locks on real servers.
+//! Tests the basic lock operations on healthy, real servers: acquiring, extending, releasing and transferring
+//! a lock. The tests read the keys directly from the servers to check the effect of each operation. Some also
+//! use `MONITOR` to check how many commands an operation sends.
 
 use std::time::Duration;
 
@@ -9,14 +11,14 @@ use redlock_tests::{
 };
 use rstest::rstest;
 
-/// So long that no key expires during a test, and that the node timeout, a twentieth of it, never ends a
-/// request.
+/// A TTL that is long enough that no key expires during a test. The default node timeout is 5% of the TTL, so
+/// requests do not time out either.
 const TTL: Duration = Duration::from_secs(60);
-/// For work in the background.
+/// The longest time that a test waits for background work, such as a release.
 const SOON: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_to_five_nodes_are_locked_extended_and_unlocked() {
+async fn lock_extend_and_unlock_work_with_one_to_five_nodes() {
     for nodes in 1..=5 {
         let servers = Server::start_some(nodes);
         let ours = manager(&servers).build().unwrap();
@@ -40,7 +42,10 @@ async fn one_to_five_nodes_are_locked_extended_and_unlocked() {
         );
 
         lock.extend(TTL).await.unwrap();
-        assert!(servers.iter().all(|server| server.ttl("a") > Some(TTL)), "{nodes} nodes: made shorter");
+        assert!(
+            servers.iter().all(|server| server.ttl("a") > Some(TTL)),
+            "{nodes} nodes: the TTL was shortened"
+        );
 
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released, "{nodes} nodes");
         assert!(eventually(SOON, || everywhere(&servers, "a", None)).await, "{nodes} nodes");
@@ -50,7 +55,7 @@ async fn one_to_five_nodes_are_locked_extended_and_unlocked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn several_resources_are_locked_all_or_not_at_all() {
+async fn multi_resource_lock_acquires_all_resources_or_none() {
     let servers = Server::start_some(3);
     let ours = manager(&servers).build().unwrap();
     let theirs = manager(&servers).build().unwrap();
@@ -81,8 +86,10 @@ async fn several_resources_are_locked_all_or_not_at_all() {
     assert_eq!(beside.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
-/// The commands that all nodes run between two marks. A request before a mark comes before it on every
-/// connection.
+/// Records the commands that each server runs, using `MONITOR`.
+///
+/// To know where a recording ends, it locks a marker key through the manager under test. Each connection
+/// delivers requests in order, so every earlier request appears before the marker.
 struct Recording {
     redlock: Redlock,
     monitors: Vec<Monitor>,
@@ -91,10 +98,10 @@ struct Recording {
 
 impl Recording {
     async fn start(redlock: &Redlock, servers: &[Server]) -> Self {
-        // The connections are made first, because that takes commands, too.
+        // Connect before recording, so that the commands that set up a connection are not recorded.
         redlock.lock("warm up", TTL).await.expect("healthy nodes").forget();
         assert!(eventually(SOON, || servers.iter().all(|server| server.get("warm up").is_some())).await);
-        // And the server has the script of a release then.
+        // Release a lock as well, so that the servers have the release script cached.
         let lock = redlock.lock("released", TTL).await.expect("healthy nodes");
         assert!(eventually(SOON, || servers.iter().all(|server| server.get("released").is_some())).await);
         lock.unlock().await.expect("healthy nodes");
@@ -103,7 +110,7 @@ impl Recording {
         Self { redlock: redlock.clone(), monitors, marks: 0 }
     }
 
-    /// The commands since the last call, by node.
+    /// Returns the names of the commands that each server has run since the previous call.
     async fn commands(&mut self) -> Vec<Vec<String>> {
         self.marks += 1;
         let mark = format!("mark {}.", self.marks);
@@ -114,16 +121,15 @@ impl Recording {
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locking_extending_and_unlocking_are_one_command_each_on_every_node(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn lock_extend_and_unlock_each_send_one_command_per_node(#[values(RedisRs, Fred)] adapter: Adapter) {
     let servers = Server::start_some(3);
-    let [acquire, by_hash] = servers[0].forms();
+    let [acquire, by_hash] = servers[0].lock_commands();
     let redlock = adapter.manager(&servers).build().unwrap();
     let mut recording = Recording::start(&redlock, &servers).await;
     recording.commands().await;
 
-    // Each script is sent whole first.
+    // The first use of each script sends its full text with `EVAL`. The second use calls the script by its
+    // hash, if the server allows that.
     for script in ["EVAL", by_hash] {
         let mut lock = redlock.lock(["a", "b"], TTL).await.unwrap();
         assert_eq!(recording.commands().await, [[script]; 3]);
@@ -143,9 +149,9 @@ async fn locking_extending_and_unlocking_are_one_command_each_on_every_node(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unlocking_a_lock_that_is_gone_reports_it_after_one_command_on_every_node() {
+async fn unlocking_a_deleted_lock_reports_not_held_with_one_command_per_node() {
     let servers = Server::start_some(3);
-    let [_, release] = servers[0].forms();
+    let [_, release] = servers[0].lock_commands();
     let redlock = manager(&servers).build().unwrap();
     let mut recording = Recording::start(&redlock, &servers).await;
 
@@ -157,13 +163,13 @@ async fn unlocking_a_lock_that_is_gone_reports_it_after_one_command_on_every_nod
     recording.commands().await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld);
     assert_eq!(recording.commands().await, [[release]; 3]);
-    assert_eq!(recording.commands().await, [[""; 0]; 3], "nothing in the background either");
+    assert_eq!(recording.commands().await, [[""; 0]; 3], "no release should be retried later");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_released_although_the_servers_have_lost_all_scripts() {
+async fn unlock_succeeds_after_script_flush() {
     let servers = Server::start_some(3);
-    let removal = servers[0].forms()[1];
+    let removal = servers[0].lock_commands()[1];
     let redlock = manager(&servers).build().unwrap();
     let mut recording = Recording::start(&redlock, &servers).await;
     let lock = redlock.lock("a", TTL).await.unwrap();
@@ -173,14 +179,14 @@ async fn a_lock_is_released_although_the_servers_have_lost_all_scripts() {
     assert!(eventually(SOON, || everywhere(&servers, "a", None)).await);
     let expected = if removal == "EVALSHA" { vec![removal, "EVAL"] } else { vec![removal] };
     for mut commands in recording.commands().await {
-        // Without those of the look at the keys.
+        // Ignore the commands that this test sent to check the keys.
         commands.retain(|name| name == removal || name == "EVAL");
         assert_eq!(commands, expected);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_can_be_handed_to_another_process() {
+async fn lock_can_be_transferred_once_through_serialized_parts() {
     let servers = Server::start_some(3);
     let ours = manager(&servers).build().unwrap();
     let theirs = manager(&servers).build().unwrap();
@@ -188,15 +194,15 @@ async fn a_lock_can_be_handed_to_another_process() {
     let lock = ours.lock(["a", "b"], TTL).await.unwrap();
     assert!(eventually(SOON, || everywhere(&servers, "b", Some(lock.token().as_str()))).await);
     let parts = lock.into_parts();
-    let letter = serde_json::to_string(&parts).unwrap();
-    let received: LockParts = serde_json::from_str(&letter).unwrap();
+    let json = serde_json::to_string(&parts).unwrap();
+    let received: LockParts = serde_json::from_str(&json).unwrap();
     assert_eq!(received, parts);
-    assert!(matches!(ours.try_lock("b", TTL).await, Err(Error::Contended(_))), "it was not released");
+    assert!(matches!(ours.try_lock("b", TTL).await, Err(Error::Contended(_))), "the lock should remain held");
 
     let mut lock = theirs.from_parts(&received).await.unwrap();
     assert_ne!(lock.token(), &parts.token);
     let again = ours.from_parts(&received).await.unwrap_err();
-    assert!(matches!(again, Error::Lost(_)), "parts are taken once: {again}");
+    assert!(matches!(again, Error::Lost(_)), "the parts should work only once: {again}");
     lock.extend(2 * TTL).await.unwrap();
     assert!(eventually(SOON, || servers.iter().all(|server| server.ttl("b") > Some(TTL))).await);
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
@@ -205,12 +211,12 @@ async fn a_lock_can_be_handed_to_another_process() {
     }
     let gone = ours.from_parts(&received).await.unwrap_err();
     assert!(matches!(gone, Error::Lost(_)), "{gone}");
-    assert!(everywhere(&servers, "a", None), "what is gone is not put back");
+    assert!(everywhere(&servers, "a", None), "`from_parts` should not restore a released lock");
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_name_is_the_key_byte_for_byte(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn resource_names_are_used_as_keys_byte_for_byte(#[values(RedisRs, Fred)] adapter: Adapter) {
     let servers = Server::start_some(3);
     let redlock = adapter.manager(&servers).build().unwrap();
     let long = "k".repeat(1024);
@@ -236,9 +242,10 @@ async fn every_name_is_the_key_byte_for_byte(#[values(RedisRs, Fred)] adapter: A
     );
 }
 
-/// A native acquire returns what the key holds.
+/// An acquire with `SET NX GET` returns the key's current value when it is refused. If that value is large
+/// application data, the node must avoid downloading it again on every attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_value_that_is_no_lock_is_not_sent_with_each_refusal() {
+async fn large_foreign_value_is_not_downloaded_on_every_refused_attempt() {
     const LENGTH: usize = 5_000_000;
     let server = Server::start();
     let redlock = manager(std::slice::from_ref(&server)).build().unwrap();

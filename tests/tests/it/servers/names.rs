@@ -1,4 +1,6 @@
-//! Which keys a name becomes on real servers, and how long they stay.
+//! Checks which keys a lock creates on real servers, and how long they remain. A key consists of the
+//! manager's `key_prefix`, if any, followed by the resource name. With `min_hold`, the keys remain after an
+//! early unlock.
 
 use std::time::Duration;
 
@@ -6,7 +8,7 @@ use redlock_core::UnlockOutcome;
 use redlock_tests::server::{Server, eventually, everywhere, manager};
 
 const TTL: Duration = Duration::from_secs(60);
-/// For work in the background.
+/// The longest time that a test waits for background work, such as a release.
 const SOON: Duration = Duration::from_secs(10);
 
 fn keys(server: &Server) -> Vec<String> {
@@ -16,7 +18,7 @@ fn keys(server: &Server) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_is_the_name_behind_the_prefix_or_the_name_alone() {
+async fn key_is_the_optional_prefix_followed_by_the_resource_name() {
     let servers = Server::start_some(3);
     let prefixed = manager(&servers).key_prefix("{locks}:").build().unwrap();
     let plain = manager(&servers).build().unwrap();
@@ -34,12 +36,13 @@ async fn a_key_is_the_name_behind_the_prefix_or_the_name_alone() {
     assert_eq!(other.unlock().await.unwrap(), UnlockOutcome::Released);
     assert!(eventually(SOON, || servers.iter().all(|server| keys(server).is_empty())).await);
 
-    // One resource has commands of its own, the first time scripts that find out about them.
+    // A lock on a single resource uses different commands, and those can change once the node has probed the
+    // server and cached its scripts. Repeat the cycle to check that every form applies the prefix.
     for _ in 0..3 {
         let lock = prefixed.lock("a", TTL).fenced().await.unwrap();
         assert!(eventually(SOON, || everywhere(&servers, "{locks}:a", Some(lock.token().as_str()))).await);
-        let has_counter = |server: &Server| keys(server).iter().all(|key| key.contains("{locks}"));
-        assert!(servers.iter().all(has_counter), "{:?}", keys(&servers[0]));
+        let all_keys_have_prefix = |server: &Server| keys(server).iter().all(|key| key.contains("{locks}"));
+        assert!(servers.iter().all(all_keys_have_prefix), "{:?}", keys(&servers[0]));
         lock.unlock().await.unwrap();
         let lock = prefixed.lock("a", TTL).await.unwrap();
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
@@ -48,7 +51,7 @@ async fn a_key_is_the_name_behind_the_prefix_or_the_name_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keys_stay_for_the_shortest_hold_without_their_manager() {
+async fn min_hold_keeps_the_keys_after_the_manager_is_dropped() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     let lock = redlock.lock("a", Duration::from_secs(5)).min_hold(TTL).await.unwrap();

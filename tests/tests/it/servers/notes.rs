@@ -1,4 +1,6 @@
-//! Notes of holders on real servers: where they are, what they hold, and what they leave alone.
+//! Tests how notes are stored on real servers. A note is a short text that says who holds a lock, and it is
+//! stored in a separate key next to the lock's key. The tests read and write these keys directly to check the
+//! format, expiry and hash slot of a note, and that writing a note never overwrites unrelated data.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,15 +18,18 @@ use redlock_tests::{
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
-/// With braces in every place.
+/// Resource names that test how a note's key is derived, most of them with braces in different positions.
 const NAMES: [&str; 8] = ["a", "{a}", "a{b", "a{b}c{d}", "x:{a}", "{{a}}", "a b\n", "\u{e4}"];
-/// Names with a brace, but without a hash tag.
-const ODD_NAMES: [&str; 3] = ["a}b", "{}x", "}a{"];
+/// Names that contain a closing brace but no hash tag. On a Cluster, the note of such a name falls into a
+/// different hash slot than its lock.
+const NAMES_WITH_STRAY_BRACE: [&str; 3] = ["a}b", "{}x", "}a{"];
 
+/// Returns a lock token that consists of `digit` repeated 40 times.
 fn token(digit: char) -> Token {
     digit.to_string().repeat(40).parse().unwrap()
 }
 
+/// Writes the note of the holder with the lock token `token(digit)`, or removes it if `note` is `None`.
 async fn annotate(
     node: &dyn LockBackend,
     names: impl Into<Resources>,
@@ -38,14 +43,16 @@ async fn acquire(node: &dyn LockBackend, names: impl Into<Resources>, digit: cha
     node.acquire(Acquire::new(&names.into(), &token(digit), TTL, SOON)).await.unwrap();
 }
 
-async fn notes(node: &dyn LockBackend, names: impl Into<Resources>) -> Vec<Option<String>> {
+/// Returns the note that the node reports for each of the names.
+async fn read_notes(node: &dyn LockBackend, names: impl Into<Resources>) -> Vec<Option<String>> {
     let states = node.inspect(Inspect::new(&names.into(), SOON).with_notes()).await.unwrap();
     let note = |state| if let KeyState::Held { note, .. } = state { note } else { None };
     states.into_iter().map(note).collect()
 }
 
+/// Also checks that a `Contended` error includes the holder's note if the failing client uses notes too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_note_is_beside_its_key_for_as_long_as_the_lock_and_names_the_holder() {
+async fn note_is_stored_extended_and_removed_with_its_lock() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).note("build-3 pid 42: \u{e9}t\u{e9}").build().unwrap();
     for names in [&["x"][..], &["{x}:1", "{x}:2"]] {
@@ -58,17 +65,17 @@ async fn a_note_is_beside_its_key_for_as_long_as_the_lock_and_names_the_holder()
             assert!(ttl <= TTL && ttl > TTL - SOON, "{ttl:?}");
         }
         lock.extend(2 * TTL).await.unwrap();
-        let lives_on = |server: &Server| {
+        let notes_are_extended = |server: &Server| {
             names.iter().all(|name| server.ttl(&SideKey::note(name).to_string()).is_some_and(|ttl| ttl > TTL))
         };
-        assert!(eventually(SOON, || servers.iter().all(lives_on)).await);
+        assert!(eventually(SOON, || servers.iter().all(notes_are_extended)).await);
 
         let error = redlock.try_lock(names, TTL).await.unwrap_err();
         assert!(matches!(error, Error::Contended(_)), "{error}");
         assert_eq!(error.report().unwrap().holder_note(), Some("build-3 pid 42: \u{e9}t\u{e9}"), "{error}");
         let other = manager(&servers).build().unwrap();
         let error = other.try_lock(names, TTL).await.unwrap_err();
-        assert_eq!(error.report().unwrap().holder_note(), None, "it has no note itself");
+        assert_eq!(error.report().unwrap().holder_note(), None, "only a client with a note reads notes");
 
         lock.unlock().await.unwrap();
         let is_empty = |server: &Server| server.command::<u64>(&["DBSIZE"]) == 0;
@@ -77,10 +84,10 @@ async fn a_note_is_beside_its_key_for_as_long_as_the_lock_and_names_the_holder()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_name_has_a_note_of_its_own() {
+async fn different_names_never_share_a_note_key() {
     let server = Server::start();
     let node = Adapter::RedisRs.open(&server.url());
-    let names: Vec<&str> = NAMES.into_iter().chain(ODD_NAMES).collect();
+    let names: Vec<&str> = NAMES.into_iter().chain(NAMES_WITH_STRAY_BRACE).collect();
     for name in &names {
         acquire(&node, *name, 'a').await;
         annotate(&node, *name, 'a', Some(name)).await.unwrap();
@@ -88,7 +95,7 @@ async fn each_name_has_a_note_of_its_own() {
     for name in &names {
         let value = server.get(&SideKey::note(name).to_string());
         assert_eq!(value, Some(format!("note aaaaaaaa {name}")), "{name}");
-        let shown = notes(&node, *name).await;
+        let shown = read_notes(&node, *name).await;
         assert_eq!(shown, [Some(name.replace('\n', "\\n"))], "{name}");
     }
     assert_eq!(server.command::<usize>(&["DBSIZE"]), 2 * names.len());
@@ -97,7 +104,7 @@ async fn each_name_has_a_note_of_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn on_a_cluster_a_note_is_in_its_resources_slot() {
+async fn note_shares_the_hash_slot_of_its_lock_on_a_cluster() {
     let cluster = Cluster::start(3, &[]);
     let urls = cluster.urls();
     let redis_rs: Arc<dyn LockBackend> = Arc::new(RedisBackend::open_cluster(urls.clone()).unwrap());
@@ -114,18 +121,18 @@ async fn on_a_cluster_a_note_is_in_its_resources_slot() {
             let lock = redlock.lock(name, TTL).await.unwrap();
             let stored = Some(format!("note {} who", lock.token().prefix()));
             assert!(eventually(SOON, || cluster.get(&key) == stored).await, "{name}");
-            assert_eq!(notes(&node, name).await, [Some("who".to_owned())], "{name}");
+            assert_eq!(read_notes(&node, name).await, [Some("who".to_owned())], "{name}");
             lock.unlock().await.unwrap();
             assert!(eventually(SOON, || cluster.get(&key).is_none()).await, "{name}");
         }
         let several = ["{account:1}:balance", "{account:1}:history"];
         acquire(&node, several, digit).await;
         annotate(&node, several, digit, Some("both")).await.unwrap();
-        assert_eq!(notes(&node, several).await, vec![Some("both".to_owned()); 2]);
+        assert_eq!(read_notes(&node, several).await, vec![Some("both".to_owned()); 2]);
         node.release(redlock_core::Release::new(&several.into(), &token(digit), SOON)).await.unwrap();
         annotate(&node, several, digit, None).await.unwrap();
 
-        for name in ODD_NAMES {
+        for name in NAMES_WITH_STRAY_BRACE {
             let lock = redlock.lock(name, TTL).await.unwrap();
             let error = annotate(&node, name, digit, Some("who")).await.unwrap_err();
             assert_eq!(error.kind(), BackendErrorKind::Rejected);
@@ -135,13 +142,15 @@ async fn on_a_cluster_a_note_is_in_its_resources_slot() {
     }
 }
 
-/// It may be the lock of a client that has chosen this name.
+/// A value that is not in the format of a note must be left alone, because it may be the lock of a client
+/// that happens to use the note's key as a resource name.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_others_have_stored_at_a_notes_key_stays_and_is_no_note() {
+async fn unrelated_value_at_a_note_key_is_neither_changed_nor_reported() {
     let server = Server::start();
     let node = Adapter::RedisRs.open(&server.url());
-    let others = [token('c').as_str().to_owned(), "note".into(), "note x who".into(), "note aaaaaaaa".into()];
-    for value in others {
+    let unrelated_values =
+        [token('c').as_str().to_owned(), "note".into(), "note x who".into(), "note aaaaaaaa".into()];
+    for value in unrelated_values {
         server.command::<()>(&["FLUSHALL"]);
         server.command::<()>(&["SET", "{x}:note", &value]);
         acquire(&node, "x", 'a').await;
@@ -149,7 +158,7 @@ async fn what_others_have_stored_at_a_notes_key_stays_and_is_no_note() {
             annotate(&node, "x", 'a', note).await.unwrap();
             assert_eq!(server.get("{x}:note").as_deref(), Some(&*value), "{note:?}");
         }
-        assert_eq!(notes(&node, "x").await, [None], "{value}");
+        assert_eq!(read_notes(&node, "x").await, [None], "{value}");
     }
     server.command::<()>(&["FLUSHALL"]);
     server.command::<()>(&["RPUSH", "{x}:note", "a list"]);
@@ -158,9 +167,9 @@ async fn what_others_have_stored_at_a_notes_key_stays_and_is_no_note() {
         annotate(&node, "x", 'a', note).await.unwrap();
     }
     assert_eq!(server.command::<String>(&["TYPE", "{x}:note"]), "list");
-    assert_eq!(notes(&node, "x").await, [None]);
+    assert_eq!(read_notes(&node, "x").await, [None]);
 
-    // A note of an earlier holder is replaced, and removed by nobody else.
+    // A new holder cannot remove an earlier holder's note, but can overwrite it with its own note.
     server.command::<()>(&["FLUSHALL"]);
     server.command::<()>(&["SET", "{x}:note", "note BBBBBBBB earlier"]);
     acquire(&node, "x", 'a').await;
@@ -168,15 +177,16 @@ async fn what_others_have_stored_at_a_notes_key_stays_and_is_no_note() {
     assert_eq!(server.get("{x}:note").as_deref(), Some("note BBBBBBBB earlier"));
     annotate(&node, "x", 'a', Some("who")).await.unwrap();
     assert_eq!(server.get("{x}:note").as_deref(), Some("note aaaaaaaa who"));
-    // Both at once: the second is a lock.
+    // If one lock covers both "x" and the key for the note of "x", the note must not overwrite that key.
     server.command::<()>(&["FLUSHALL"]);
     acquire(&node, ["x", "{x}:note"], 'a').await;
     annotate(&node, ["x", "{x}:note"], 'a', Some("who")).await.unwrap();
     assert_eq!(server.get("{x}:note").as_deref(), Some(token('a').as_str()));
 }
 
+/// Also checks that no note is reported for a lock that another library has written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_note_is_not_trusted_and_a_lock_of_another_library_has_none() {
+async fn note_from_a_server_is_escaped_and_truncated() {
     let servers = Server::start_some(3);
     for server in &servers {
         server.command::<()>(&["SET", "x", "another library's value", "PX", "60000"]);
@@ -194,7 +204,7 @@ async fn a_note_is_not_trusted_and_a_lock_of_another_library_has_none() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_without_the_notes_keys_has_locks_without_notes() {
+async fn locks_work_without_permission_for_note_keys() {
     let servers = Server::start_some(3);
     let commands = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
     let allow = |patterns: &[&str]| {
@@ -206,7 +216,7 @@ async fn a_user_without_the_notes_keys_has_locks_without_notes() {
         allow(patterns);
         let redlock = Adapter::RedisRs.manager_of(servers.iter().map(url)).note("who").build().unwrap();
         let mut lock = redlock.lock("locks:a", TTL).await.unwrap();
-        // It is won without the slowest server.
+        // `lock` returns once a quorum has granted the lock, so the first server may not have the key yet.
         assert!(eventually(SOON, || servers[0].get("locks:a").is_some()).await);
         let node = Adapter::RedisRs.open(&url(&servers[0]));
         let resources = "locks:a".into();
@@ -214,12 +224,16 @@ async fn a_user_without_the_notes_keys_has_locks_without_notes() {
         assert!(matches!(&node.inspect(inspect).await.unwrap()[..], [KeyState::Held { .. }]));
         if shown {
             assert!(eventually(SOON, || servers[0].get("{locks:a}:note").is_some()).await);
-            assert_eq!(notes(&node, "locks:a").await, [Some("who".to_owned())]);
+            assert_eq!(read_notes(&node, "locks:a").await, [Some("who".to_owned())]);
         } else {
-            // Redis 6.2 cannot tell what its user may not do, and refuses it.
+            // On Redis 6.2, a script cannot check its user's permissions. The script therefore tries to read
+            // the note, and the server rejects the whole request.
             let seen = node.inspect(inspect.with_notes()).await.map_err(|error| error.kind());
-            let is_told = servers[0].tells_permissions();
-            assert!(if is_told { seen.is_ok() } else { seen == Err(BackendErrorKind::Rejected) }, "{seen:?}");
+            let can_check_acl = servers[0].scripts_can_check_acl();
+            assert!(
+                if can_check_acl { seen.is_ok() } else { seen == Err(BackendErrorKind::Rejected) },
+                "{seen:?}"
+            );
         }
         let error = redlock.try_lock("locks:a", TTL).await.unwrap_err();
         assert!(matches!(error, Error::Contended(_)), "{error}");
@@ -231,7 +245,7 @@ async fn a_user_without_the_notes_keys_has_locks_without_notes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readers_have_a_note_and_a_writer_after_them_has_its_own() {
+async fn each_new_reader_or_writer_replaces_the_note() {
     let servers = Server::start_some(3);
     let lock = |note: &str| manager(&servers).note(note).build().unwrap().lock("x", TTL);
     let note = |text: &'static str| {
@@ -239,11 +253,12 @@ async fn readers_have_a_note_and_a_writer_after_them_has_its_own() {
         value.flatten().filter(|note| note.ends_with(text)).count() == 3
     };
     let first = lock("first").shared().await.unwrap();
-    // Nothing orders what two clients write.
+    // Writes from two clients can arrive in any order, so wait for the first reader's note before the second
+    // reader writes its own.
     assert!(eventually(SOON, || note("note (shared) first")).await);
     let readers = [first, lock("last").shared().await.unwrap()];
     assert!(eventually(SOON, || note("note (shared) last")).await);
-    assert_eq!(notes(&Adapter::RedisRs.open(&servers[0].url()), "x").await, [Some("last".to_owned())]);
+    assert_eq!(read_notes(&Adapter::RedisRs.open(&servers[0].url()), "x").await, [Some("last".to_owned())]);
     readers.into_iter().for_each(drop);
     let writer = lock("writer").retry_forever().await.unwrap();
     assert!(eventually(SOON, || note(" writer")).await);

@@ -1,4 +1,8 @@
-//! A real server under several addresses is one server.
+//! Tests that a server gets only one vote, even if the list of nodes contains it under several addresses.
+//! Otherwise a single server could form a quorum by itself.
+//!
+//! Most tests list one real server as both `127.0.0.1` and `localhost`, and add a third node at a port where
+//! nothing listens. An attempt can then succeed only if the server's vote is wrongly counted twice.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -13,11 +17,12 @@ use crate::cli::process::CommandLine;
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
-const BOTH: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
+const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 
-/// The server at its address and at another one, and a third node.
-fn urls(server: &Server, user: &str, third: &str) -> [String; 3] {
-    let url = |host: &str| format!("redis://{user}{host}:{}", server.port());
+/// Returns the URLs of three nodes: `server` under two host names, and the address `third`. `credentials` is
+/// either empty or of the form `user:password@`.
+fn urls(server: &Server, credentials: &str, third: &str) -> [String; 3] {
+    let url = |host: &str| format!("redis://{credentials}{host}:{}", server.port());
     [url("127.0.0.1"), url("localhost"), format!("redis://{third}")]
 }
 
@@ -25,6 +30,7 @@ fn manager(adapter: Adapter, urls: [String; 3]) -> Redlock {
     adapter.manager_of(urls).node_timeout(SOON).build().unwrap()
 }
 
+/// Asserts that an attempt failed because one of the two nodes for `server` was rejected as a duplicate.
 fn assert_one_vote(error: &Error, server: &Server) {
     assert!(matches!(error, Error::NoQuorum(_)), "{error}");
     let replies = &error.report().unwrap().replies;
@@ -32,19 +38,20 @@ fn assert_one_vote(error: &Error, server: &Server) {
     assert_eq!(granted.count(), 1, "{error}");
     let text = error.to_string();
     let port = server.port();
-    let says = |host: &str| {
+    let is_duplicate_of = |host: &str| {
         text.contains(&format!("rejected: the same server as {host}:{port}, which has already voted"))
     };
-    assert!(says("127.0.0.1") || says("localhost"), "{text}");
+    assert!(is_duplicate_of("127.0.0.1") || is_duplicate_of("localhost"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_under_two_names_has_one_vote_and_the_error_has_the_reason() {
-    let (servers, nobody) = (Server::start_some(2), ReservedPort::new());
-    let nobody = format!("127.0.0.1:{}", nobody.number());
-    for adapter in BOTH {
-        let redlock = manager(adapter, urls(&servers[0], "", &nobody));
-        // The first requests of its connections and later ones, also many at a time.
+async fn server_listed_under_two_names_votes_once() {
+    let (servers, unreachable) = (Server::start_some(2), ReservedPort::new());
+    let unreachable = format!("127.0.0.1:{}", unreachable.number());
+    for adapter in ADAPTERS {
+        let redlock = manager(adapter, urls(&servers[0], "", &unreachable));
+        // Duplicates must be detected both for concurrent requests on new connections and for a later request
+        // on established connections.
         let attempt = |number| tokio::spawn(redlock.try_lock(format!("a{number}"), TTL).into_future());
         for failed in (0..20).map(attempt).collect::<Vec<_>>() {
             assert_one_vote(&failed.await.unwrap().unwrap_err(), &servers[0]);
@@ -59,21 +66,23 @@ async fn a_server_under_two_names_has_one_vote_and_the_error_has_the_reason() {
 }
 
 #[test]
-fn the_command_does_not_wait_for_a_quorum_that_one_server_cannot_be() {
+fn run_command_fails_if_all_nodes_are_the_same_server() {
     let server = Server::start();
     let nodes = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", server.port()));
-    let ended =
-        CommandLine::bare("run x").variable("REDLOCK_NODES", &nodes.join(",")).script("true").finish();
+    let ended = CommandLine::without_nodes("run x")
+        .variable("REDLOCK_NODES", &nodes.join(","))
+        .script("true")
+        .finish();
     assert_eq!(ended.code, 78, "{ended:?}");
     assert!(ended.err.contains("rejected: the same server as "), "{ended:?}");
     assert_eq!(server.get("x"), None);
 }
 
 #[test]
-fn inspecting_counts_a_server_once_too() {
-    let (server, nobody) = (Server::start(), ReservedPort::new());
-    let nodes = urls(&server, "", &format!("127.0.0.1:{}", nobody.number()));
-    let ended = CommandLine::bare("status x y").variable("REDLOCK_NODES", &nodes.join(" ")).finish();
+fn status_command_counts_a_duplicate_server_once() {
+    let (server, unreachable) = (Server::start(), ReservedPort::new());
+    let nodes = urls(&server, "", &format!("127.0.0.1:{}", unreachable.number()));
+    let ended = CommandLine::without_nodes("status x y").variable("REDLOCK_NODES", &nodes.join(" ")).finish();
     assert_eq!(ended.code, 69, "{ended:?}");
     let same =
         format!("localhost:{port}: rejected: the same server as 127.0.0.1:{port}\n", port = server.port());
@@ -81,22 +90,22 @@ fn inspecting_counts_a_server_once_too() {
 }
 
 #[test]
-fn a_server_under_two_names_has_one_vote_on_smol_too() {
-    let (server, nobody) = (Server::start(), ReservedPort::new());
-    let nodes = urls(&server, "", &format!("127.0.0.1:{}", nobody.number()));
+fn server_listed_under_two_names_votes_once_on_smol() {
+    let (server, unreachable) = (Server::start(), ReservedPort::new());
+    let nodes = urls(&server, "", &format!("127.0.0.1:{}", unreachable.number()));
     let nodes = nodes.iter().map(|url| Adapter::RedisRs.open(url));
     let redlock = Redlock::builder(SmolRuntime::new()).nodes(nodes).node_timeout(SOON).build().unwrap();
     assert_one_vote(&smol::block_on(redlock.try_lock("a", TTL).into_future()).unwrap_err(), &server);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_restarted_is_identified_again_before_it_votes() {
-    let (mut server, nobody) = (Server::start(), ReservedPort::new());
-    let nobody = format!("127.0.0.1:{}", nobody.number());
-    let managers = BOTH.map(|adapter| manager(adapter, urls(&server, "", &nobody)));
+async fn restarted_server_is_identified_again_before_it_votes() {
+    let (mut server, unreachable) = (Server::start(), ReservedPort::new());
+    let unreachable = format!("127.0.0.1:{}", unreachable.number());
+    let managers = ADAPTERS.map(|adapter| manager(adapter, urls(&server, "", &unreachable)));
     for _ in 0..2 {
         for redlock in &managers {
-            // The first request after a restart finds the connection broken.
+            // Allow one retry, because the first request after a restart fails on the broken connection.
             let attempts = redlock.lock("a", TTL).retry_count(1);
             assert_one_vote(&attempts.await.unwrap_err(), &server);
         }
@@ -105,20 +114,22 @@ async fn a_server_that_restarted_is_identified_again_before_it_votes() {
     }
 }
 
-/// As a name in DNS, or a service behind a fixed address, may do.
+/// A DNS name or a service with a fixed address can start pointing to a different server at any time. The
+/// test imitates this by redirecting a proxy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_moves_to_the_server_of_another_node_costs_a_vote() {
-    let (servers, nobody) = (Server::start_some(2), ReservedPort::new());
-    for adapter in BOTH {
+async fn node_redirected_to_another_nodes_server_loses_its_vote() {
+    let (servers, unreachable) = (Server::start_some(2), ReservedPort::new());
+    for adapter in ADAPTERS {
         let moving = Proxy::to(&servers[1]);
-        let nobody = format!("redis://127.0.0.1:{}", nobody.number());
-        let redlock = manager(adapter, [servers[0].url(), moving.url(), nobody]);
-        // One of its own, since a request on its way while the connection is cut may leave a key behind.
+        let unreachable = format!("redis://127.0.0.1:{}", unreachable.number());
+        let redlock = manager(adapter, [servers[0].url(), moving.url(), unreachable]);
+        // Use a separate resource for each adapter, because a request that is in flight when the proxy cuts
+        // the connection may leave a key behind.
         let resource = format!("{adapter:?}");
         redlock.lock(&*resource, TTL).await.unwrap().unlock().await.unwrap();
-        moving.lead_to(&servers[0]);
+        moving.redirect_to(&servers[0]);
         moving.cut();
-        // The first request may find the connection broken.
+        // Allow one retry, because the first request may fail on the broken connection.
         let error = redlock.lock(&*resource, TTL).retry_count(1).await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");
         assert!(error.to_string().contains("rejected: the same server as "), "{error}");
@@ -126,36 +137,38 @@ async fn a_name_that_moves_to_the_server_of_another_node_costs_a_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_does_not_identify_itself_keeps_its_vote() {
-    let (server, nobody) = (Server::start(), ReservedPort::new());
-    let nobody = format!("127.0.0.1:{}", nobody.number());
+async fn duplicate_server_is_not_detected_without_info_permission() {
+    let (server, unreachable) = (Server::start(), ReservedPort::new());
+    let unreachable = format!("127.0.0.1:{}", unreachable.number());
     let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~*"];
-    let may = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
-    server.command::<()>(&[&user[..], &may].concat());
-    let redlock = manager(Adapter::RedisRs, urls(&server, "locker:secret@", &nobody));
-    let mut lock = redlock.try_lock("a", TTL).await.expect("it keeps its vote");
+    let permissions = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
+    server.command::<()>(&[&user[..], &permissions].concat());
+    let redlock = manager(Adapter::RedisRs, urls(&server, "locker:secret@", &unreachable));
+    let mut lock = redlock.try_lock("a", TTL).await.expect("both nodes vote if INFO is denied");
     lock.extend(TTL).await.unwrap();
     server.command::<()>(&["DEL", "a"]);
     drop(lock);
 
-    server.command::<()>(&[&user[..], &may, &["+info"]].concat());
-    let redlock = manager(Adapter::RedisRs, urls(&server, "locker:secret@", &nobody));
+    server.command::<()>(&[&user[..], &permissions, &["+info"]].concat());
+    let redlock = manager(Adapter::RedisRs, urls(&server, "locker:secret@", &unreachable));
     assert_one_vote(&redlock.try_lock("a", TTL).await.unwrap_err(), &server);
 }
 
+/// Also checks that a node on a caller-managed connection reports no server identity.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_is_identified_once_and_a_user_supplied_one_never() {
+async fn server_is_identified_once_per_connection() {
     let server = Server::start();
-    let asked = || server.calls("info");
-    let before = asked();
+    let info_calls = || server.calls("info");
+    let before = info_calls();
     let redlock = Redlock::builder(TokioRuntime::current());
     let redlock = redlock.node(Adapter::RedisRs.open(&server.url())).node_timeout(SOON).build().unwrap();
     for _ in 0..5 {
         redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
     }
-    // Each look at the statistics is an INFO command, too. The question is one for each of five sections.
-    assert_eq!(asked() - before, 1 + 5);
-    let connection = server.patient_connection().await;
+    // Reading the statistics takes one `INFO` call. The single probe that identifies the server takes five
+    // more, one for each section that it reads.
+    assert_eq!(info_calls() - before, 1 + 5);
+    let connection = server.connection_without_timeouts().await;
     let node = redlock_redis_rs::RedisBackend::new(connection);
     assert_eq!(node.server(), None);
 }

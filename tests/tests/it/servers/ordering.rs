@@ -1,5 +1,8 @@
-//! Requests take effect in the order in which they were first polled. Otherwise a release overtakes its
-//! acquire, and the key stays.
+//! Tests that requests reach a server in the order in which they were first polled. If a release overtook its
+//! acquire, the key would stay on the server until its TTL expires.
+//!
+//! Each test cancels many `lock` calls after their first poll, and then checks that the server is empty.
+//! Timers never fire in these tests, so a retried release cannot hide a wrong order.
 
 use std::{
     future::{pending, poll_fn},
@@ -13,36 +16,40 @@ use redlock_core::{BoxFuture, LockBackend, Redlock, Runtime, TokioRuntime};
 use redlock_tests::{adapter::Adapter, server::Server, sim_runtime::poll_once};
 
 const TTL: Duration = Duration::from_secs(600);
-const BOUND: Duration = Duration::from_secs(60);
-const NUMBER: usize = 100;
+const MAX_WAIT: Duration = Duration::from_secs(60);
+const CANCELLED_CALLS: usize = 100;
 
-/// The background tasks of lock managers for which no time passes, so that no release is sent a second time.
+/// Builds lock managers whose timers never fire, and tracks their background tasks. Without timers, a manager
+/// never retries a release. Each running task holds a clone of the `Arc`, so its reference count shows how
+/// many tasks remain.
 #[derive(Default)]
 pub(crate) struct Background(Arc<()>);
 
 impl Background {
     pub(crate) fn manager(&self, runtime: impl Runtime, node: impl LockBackend) -> Redlock {
-        let runtime = Timeless { runtime, tasks: Arc::downgrade(&self.0) };
+        let runtime = RuntimeWithoutTimers { runtime, tasks: Arc::downgrade(&self.0) };
         Redlock::builder(runtime).node(node).build().unwrap()
     }
 
-    /// Waits until every request has its reply. One that has to be sent again never ends.
+    /// Waits until all background tasks have finished, and panics after `MAX_WAIT`. A release that needs a
+    /// retry never finishes, so it fails the test here.
     pub(crate) fn must_end(&self) {
         let start = Instant::now();
         while Arc::strong_count(&self.0) > 1 {
-            assert!(start.elapsed() < BOUND, "{} releases are pending", Arc::strong_count(&self.0) - 1);
+            assert!(start.elapsed() < MAX_WAIT, "{} releases are pending", Arc::strong_count(&self.0) - 1);
             thread::sleep(Duration::from_millis(10));
         }
     }
 }
 
+/// A wrapper around a runtime that makes `sleep` wait forever and counts the tasks that are running.
 #[derive(Debug)]
-struct Timeless<R> {
+struct RuntimeWithoutTimers<R> {
     runtime: R,
     tasks: Weak<()>,
 }
 
-impl<R: Runtime> Runtime for Timeless<R> {
+impl<R: Runtime> Runtime for RuntimeWithoutTimers<R> {
     fn now(&self) -> Instant {
         self.runtime.now()
     }
@@ -68,7 +75,8 @@ fn redlock(background: &Background, server: &Server) -> Redlock {
     background.manager(TokioRuntime::current(), Adapter::RedisRs.open(&server.url()))
 }
 
-/// Uses up what tokio allows a task before it yields: from now on its channels are never ready.
+/// Exhausts the current task's cooperative scheduling budget. Until the task yields, tokio's channels then
+/// return `Pending` even if they are ready.
 pub(crate) async fn use_up_budget() {
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     (0..1_000).for_each(|_| sender.send(()).unwrap());
@@ -81,12 +89,13 @@ pub(crate) async fn use_up_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_release_stays_behind_its_acquire_while_the_connection_is_made() {
+async fn release_never_overtakes_its_acquire_while_connecting() {
     let (server, background) = (Server::start(), Background::default());
-    for number in 0..NUMBER {
+    for number in 0..CANCELLED_CALLS {
         let redlock = redlock(&background, &server);
         let mut request = redlock.lock(format!("key {number}"), TTL).into_future();
-        // Ready only if this thread was delayed so long that the connection was made meanwhile.
+        // The poll normally returns `Pending`. Ignore the result, because the call can complete if this
+        // thread is delayed for long enough that the connection is established.
         drop(poll_once(&mut request).await);
         drop(request);
     }
@@ -95,11 +104,11 @@ async fn a_release_stays_behind_its_acquire_while_the_connection_is_made() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_release_stays_behind_its_acquire_in_a_task_without_budget() {
+async fn release_never_overtakes_its_acquire_when_tokio_budget_is_exhausted() {
     let (server, background) = (Server::start(), Background::default());
     let redlock = redlock(&background, &server);
     redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
-    for number in 0..NUMBER {
+    for number in 0..CANCELLED_CALLS {
         let redlock = redlock.clone();
         let task = tokio::spawn(async move {
             let mut request = redlock.lock(format!("key {number}"), TTL).into_future();

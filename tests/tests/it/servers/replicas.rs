@@ -1,4 +1,6 @@
-//! A read-only replica never votes, even if replication has already delivered the client's token to it.
+//! Tests that a read-only replica never votes, even if it already stores the client's lock token. The test
+//! acquires every kind of lock on a server and then turns that server into a replica. Every further attempt
+//! to acquire, extend or transfer these locks must fail with an error that says the server is a replica.
 
 use std::{num::NonZeroU64, time::Duration};
 
@@ -14,6 +16,7 @@ use redlock_tests::{
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Sends an acquire request for a lock of the given kind: "plain", "fenced" or "shared".
 async fn acquire(
     node: &dyn LockBackend,
     kind: &str,
@@ -30,10 +33,11 @@ async fn acquire(
 }
 
 #[tokio::test]
-async fn replica_neither_grants_nor_refuses_nor_extends_any_kind_of_lock() {
+async fn replica_rejects_requests_for_every_kind_of_lock() {
     let server = Server::start();
     let [ours, theirs]: [Token; 2] = ["a", "b"].map(|digit| digit.repeat(40).parse().unwrap());
-    // A new connection sends a script first, and only scripts could reply without writing.
+    // Use a new connection for each request, because a connection's first request is always a script. Only a
+    // script could reply without attempting a write, which the replica would refuse by itself.
     let connect = || Adapter::RedisRs.open(&server.url());
     let mut locks = Vec::new();
     for kind in ["plain", "fenced", "shared"] {

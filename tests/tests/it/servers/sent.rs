@@ -1,4 +1,5 @@
-//! What a lock sends to each server, as the manual says.
+//! Checks that `docs/servers.md` correctly lists the commands that each lock operation sends to a server. The
+//! test records the commands with `MONITOR`, formats them as a table row, and looks for that row in the page.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -6,33 +7,37 @@ use redlock_core::{Lock, LockRequest, Note, Redlock, UnlockOutcome};
 use redlock_tests::server::{Server, manager};
 
 const TTL: Duration = Duration::from_secs(60);
-const MANUAL: &str = include_str!("../../../../docs/servers.md");
+const SERVER_DOCS: &str = include_str!("../../../../docs/servers.md");
 
+/// A function that turns a plain request into a request for a particular kind of lock.
 type Kind = fn(LockRequest) -> LockRequest;
 
-/// And waits until nothing is under way, as the removal of a note is not waited for.
+/// Releases the lock and waits for all background requests, because `unlock` returns without waiting for the
+/// note to be removed.
 async fn release(redlock: &Redlock, lock: Lock) {
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     redlock.idle().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_sends_what_the_manual_says() {
+async fn commands_sent_to_a_server_match_the_documentation() {
     let servers = Server::start_some(1);
-    if servers[0].forms() != ["SET", "EVALSHA"] {
-        // The manual has the commands of Redis 7.0.
+    if servers[0].lock_commands() != ["SET", "EVALSHA"] {
+        // The page lists the commands for Redis 7.0, and this server's version needs different ones.
         return;
     }
     let [ours, theirs] = [(); 2].map(|()| manager(&servers).build().unwrap());
-    let mut marks = servers[0].connection().unwrap();
+    let mut marker_connection = servers[0].connection().unwrap();
     let mut monitor = servers[0].monitor();
+    // Returns the commands that the server has received since the previous call. The `ECHO` marks the end of
+    // those commands in the `MONITOR` output.
     let mut sent = || {
-        redis::cmd("ECHO").arg("so far").exec(&mut marks).unwrap();
+        redis::cmd("ECHO").arg("so far").exec(&mut marker_connection).unwrap();
         monitor.until("so far")
     };
-    let is_told = |what: &str, names: &[String]| {
+    let assert_documented = |what: &str, names: &[String]| {
         let row = format!("| {what} | `{}` |", names.join("`, `"));
-        assert!(MANUAL.contains(&row), "docs/servers.md has no row {row}");
+        assert!(SERVER_DOCS.contains(&row), "docs/servers.md has no row {row}");
     };
     let kinds: [(&str, Kind); 4] = [
         ("a lock and its release", |request| request),
@@ -40,7 +45,8 @@ async fn a_lock_sends_what_the_manual_says() {
         ("shared", LockRequest::shared),
         ("with a note", |request| request.note(Note::of_process("deploy"))),
     ];
-    // Each script is sent whole first.
+    // Warm up first. The client sends a script's full text on first use, but the page describes the steady
+    // state, in which scripts are called by their hash.
     for _ in 0..2 {
         for (_, kind) in kinds {
             release(&ours, kind(ours.lock("a", TTL)).await.unwrap()).await;
@@ -52,18 +58,18 @@ async fn a_lock_sends_what_the_manual_says() {
     sent();
     for (what, kind) in kinds {
         release(&ours, kind(ours.lock("a", TTL)).await.unwrap()).await;
-        is_told(what, &sent());
+        assert_documented(what, &sent());
     }
     let mut lock = theirs.lock("a", TTL).await.unwrap();
     sent();
     lock.extend(TTL).await.unwrap();
-    is_told("an extension", &sent());
+    assert_documented("an extension", &sent());
     assert!(ours.try_lock("a", TTL).await.is_err());
-    is_told("an attempt that is refused", &sent());
+    assert_documented("an attempt that is refused", &sent());
     let waiting = tokio::spawn(ours.lock("a", TTL).retry_forever().into_future());
     let mut names = monitor.until("\"GET\" \"a\"");
     names.push("GET".to_owned());
-    is_told("a call that begins to wait", &names);
+    assert_documented("a call that begins to wait", &names);
     release(&theirs, lock).await;
     release(&ours, waiting.await.unwrap().unwrap()).await;
 }

@@ -1,4 +1,7 @@
-//! Nodes whose address comes from a Sentinel.
+//! Tests nodes that ask a Redis Sentinel for the address of their master. Each test starts a master
+//! (`servers[0]`), a replica (`servers[1]`) and a Sentinel. Most tests then cause a failover, and check that
+//! the client switches to the promoted replica. The others cover credentials, permissions and unavailable
+//! Sentinels.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +14,7 @@ use redlock_redis_rs::{
     },
 };
 use redlock_tests::{
-    sentinel::{MASTER, Watched},
+    sentinel::{MASTER, SentinelGroup},
     server::{Server, eventually},
     sim_runtime::poll_once,
 };
@@ -20,11 +23,11 @@ const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
-fn open(watched: &Watched) -> RedisBackend {
+fn open(watched: &SentinelGroup) -> RedisBackend {
     open_as(watched, MASTER, SentinelNodeConnectionInfo::default())
 }
 
-fn open_as(watched: &Watched, master: &str, login: SentinelNodeConnectionInfo) -> RedisBackend {
+fn open_as(watched: &SentinelGroup, master: &str, login: SentinelNodeConnectionInfo) -> RedisBackend {
     RedisBackend::open_sentinel([watched.sentinel.url()], master, login).unwrap()
 }
 
@@ -42,20 +45,21 @@ async fn acquire(node: &RedisBackend, key: &str, timeout: Duration) -> Result<Ac
     node.acquire(Acquire::new(&key.into(), &token, TTL, timeout)).await
 }
 
-/// Locks on the new master, within `bound`.
-async fn works_again(redlock: &Redlock, watched: &Watched, bound: Duration) {
+/// Retries until a lock is acquired and released on the new master. Panics if that takes longer than `bound`.
+async fn wait_until_new_master_is_used(redlock: &Redlock, watched: &SentinelGroup, bound: Duration) {
     let start = Instant::now();
     loop {
         let why = match redlock.try_lock("new", TTL).await {
             Ok(lock) => {
-                let there = watched.servers[1].get("new").as_deref() == Some(lock.token().as_str());
+                let is_on_new_master =
+                    watched.servers[1].get("new").as_deref() == Some(lock.token().as_str());
                 let unlocked = lock.unlock().await;
-                if there {
+                if is_on_new_master {
                     assert_eq!(unlocked.unwrap(), UnlockOutcome::Released);
                     return;
                 }
-                // Until the Sentinel demotes it, the old master acts as a master. That may happen between
-                // lock and unlock.
+                // The old master still grants locks until the Sentinel demotes it. The demotion can happen
+                // between `lock` and `unlock`, so the unlock is allowed to fail here.
                 format!("on the old master, and unlocked: {unlocked:?}")
             }
             Err(error) => error.to_string(),
@@ -65,8 +69,8 @@ async fn works_again(redlock: &Redlock, watched: &Watched, bound: Duration) {
     }
 }
 
-/// A lock on the old master, which has reached the replica.
-async fn hold(redlock: &Redlock, watched: &Watched) -> redlock_redis_rs::Lock {
+/// Acquires a lock on the original master, and waits until it has been replicated.
+async fn acquire_replicated_lock(redlock: &Redlock, watched: &SentinelGroup) -> redlock_redis_rs::Lock {
     let lock = redlock.lock("old", TTL).await.unwrap();
     let token = Some(lock.token().as_str().to_owned());
     assert_eq!(watched.servers[0].get("old"), token);
@@ -75,109 +79,112 @@ async fn hold(redlock: &Redlock, watched: &Watched) -> redlock_redis_rs::Lock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_master_is_found_and_found_again_when_it_was_killed() {
-    let mut watched = Watched::start(&[]);
+async fn client_switches_to_the_new_master_after_a_crash() {
+    let mut watched = SentinelGroup::start(&[]);
     let node = open(&watched);
     assert_eq!(node.name().unwrap(), format!("{MASTER}@{}", watched.sentinel.address()));
     let redlock = manager_of(node);
-    let mut lock = hold(&redlock, &watched).await;
+    let mut lock = acquire_replicated_lock(&redlock, &watched).await;
     lock.extend(TTL).await.unwrap();
 
     watched.servers[0].kill();
     let failed = redlock.try_lock("new", TTL).await.unwrap_err();
     assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
     watched.wait_for_failover();
-    works_again(&redlock, &watched, SOON).await;
-    lock.extend(TTL).await.expect("the replica has it");
+    wait_until_new_master_is_used(&redlock, &watched, SOON).await;
+    lock.extend(TTL).await.expect("the lock was replicated to the new master");
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     assert_eq!(watched.servers[1].get("old"), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_demoted_master_is_left_once_it_is_a_replica() {
-    let watched = Watched::start(&[]);
+async fn client_switches_to_the_new_master_after_a_planned_failover() {
+    let watched = SentinelGroup::start(&[]);
     let redlock = manager_of(open(&watched));
-    let lock = hold(&redlock, &watched).await;
+    let lock = acquire_replicated_lock(&redlock, &watched).await;
     watched.fail_over();
-    // The Sentinel sends the same to the old master, but only after about ten seconds.
+    // Demote the old master and disconnect its clients. The Sentinel would do the same, but only after about
+    // ten seconds.
     let port = watched.servers[1].port().to_string();
     watched.servers[0].command::<()>(&["REPLICAOF", "127.0.0.1", &port]);
     watched.servers[0].command::<()>(&["CLIENT", "KILL", "TYPE", "normal"]);
-    works_again(&redlock, &watched, SOON).await;
+    wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_became_a_replica_under_a_living_connection_is_left() {
-    let watched = Watched::start(&[]);
+async fn reconnects_when_the_master_is_demoted_without_disconnecting() {
+    let watched = SentinelGroup::start(&[]);
     let redlock = manager_of(open(&watched));
-    let lock = hold(&redlock, &watched).await;
-    // A Sentinel disconnects the clients of the old master; a manual failover does not.
-    let (port, own) = (watched.servers[1].port().to_string(), watched.servers[0].port().to_string());
+    let lock = acquire_replicated_lock(&redlock, &watched).await;
+    // Swap the roles manually. Unlike a failover by the Sentinel, this leaves the client connected to the old
+    // master.
+    let (port, old_port) = (watched.servers[1].port().to_string(), watched.servers[0].port().to_string());
     watched.sentinel.command::<()>(&["SENTINEL", "REMOVE", MASTER]);
     watched.servers[1].command::<()>(&["REPLICAOF", "NO", "ONE"]);
     watched.servers[0].command::<()>(&["REPLICAOF", "127.0.0.1", &port]);
     watched.sentinel.command::<()>(&["SENTINEL", "MONITOR", MASTER, "127.0.0.1", &port, "1"]);
-    assert_ne!(port, own);
+    assert_ne!(port, old_port);
 
     let failed = redlock.try_lock("new", TTL).await.unwrap_err();
     assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
     assert!(failed.to_string().contains("READONLY"), "{failed}");
-    works_again(&redlock, &watched, SOON).await;
+    wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_that_hangs_is_left_for_the_new_one() {
-    let watched = Watched::start(&[]);
+async fn client_switches_to_the_new_master_when_the_old_one_hangs() {
+    let watched = SentinelGroup::start(&[]);
     let redlock = manager_of(open(&watched));
-    let lock = hold(&redlock, &watched).await;
+    let lock = acquire_replicated_lock(&redlock, &watched).await;
     watched.servers[0].pause();
-    // Its connection stays open, because its kernel is alive.
+    // The kernel keeps the paused server's connection open, so the client sees only a timeout.
     let failed = redlock.try_lock("new", TTL).await.unwrap_err();
     assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
     watched.wait_for_failover();
-    works_again(&redlock, &watched, SOON).await;
+    wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     watched.servers[0].resume();
-    works_again(&redlock, &watched, SOON).await;
+    wait_until_new_master_is_used(&redlock, &watched, SOON).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_the_new_master_never_had_is_not_held() {
-    let mut watched = Watched::start(&[]);
+async fn unlock_reports_not_held_if_a_failover_lost_the_lock() {
+    let mut watched = SentinelGroup::start(&[]);
     let redlock = manager_of(open(&watched));
-    let lock = hold(&redlock, &watched).await;
+    let lock = acquire_replicated_lock(&redlock, &watched).await;
     watched.servers[1].command::<()>(&["CONFIG", "SET", "replica-read-only", "no"]);
     watched.servers[1].command::<()>(&["DEL", "old"]);
     watched.servers[0].kill();
     watched.wait_for_failover();
-    works_again(&redlock, &watched, SOON).await;
+    wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld);
 }
 
 #[test]
-fn a_runtime_that_stalls_while_it_asks_does_not_block_the_lookups_of_others() {
-    let watched = Watched::start(&[]);
+fn stalled_runtime_does_not_block_sentinel_lookups_on_other_runtimes() {
+    let watched = SentinelGroup::start(&[]);
     let node = open(&watched);
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let ask = async |key: &str| acquire(&node, key, SOON / 2).await.unwrap();
-    let (asked, asking) = (runtime(), runtime());
-    assert_eq!(asked.block_on(ask("a")), AcquireReply::Granted);
+    let (earlier, stalled) = (runtime(), runtime());
+    assert_eq!(earlier.block_on(ask("a")), AcquireReply::Granted);
     let mut request = Box::pin(ask("b"));
-    asking.block_on(async {
+    stalled.block_on(async {
         assert!(poll_once(&mut request).await.is_pending());
-        // A task of its own makes the connection, and asks the Sentinel now.
+        // The connection is made by a background task. Yield so that this task starts its Sentinel lookup.
         tokio::task::yield_now().await;
     });
-    // The other one does not go on until this one has its reply.
+    // The `stalled` runtime is now stuck in the middle of its lookup. A request on a new runtime must succeed
+    // without waiting for that lookup.
     assert_eq!(runtime().block_on(ask("c")), AcquireReply::Granted);
-    assert_eq!(asking.block_on(request), AcquireReply::Granted);
+    assert_eq!(stalled.block_on(request), AcquireReply::Granted);
 }
 
 #[test]
-fn a_sentinel_is_queried_under_smol_too() {
-    let mut watched = Watched::start(&[]);
+fn sentinel_failover_works_on_smol() {
+    let mut watched = SentinelGroup::start(&[]);
     let node = open(&watched);
     let redlock = Redlock::builder(SmolRuntime::new()).node(node).node_timeout(SOON / 10).build().unwrap();
     smol::block_on(async {
@@ -191,8 +198,8 @@ fn a_sentinel_is_queried_under_smol_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_login_is_that_of_the_master_and_database_and_client_are_settings_too() {
-    let watched = Watched::start(&[]);
+async fn credentials_and_database_number_apply_to_the_master() {
+    let watched = SentinelGroup::start(&[]);
     let user = ["ACL", "SETUSER", "locker", "on", ">secret", "~*", "+@all"];
     watched.servers[0].command::<()>(&user);
     let right = open_as(&watched, MASTER, login("locker", "secret"));
@@ -212,8 +219,8 @@ async fn the_login_is_that_of_the_master_and_database_and_client_are_settings_to
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_of_the_master_needs_to_be_allowed_to_ask_its_role() {
-    let watched = Watched::start(&[]);
+async fn master_user_needs_permission_for_the_role_command() {
+    let watched = SentinelGroup::start(&[]);
     let commands = ["~locks:*", "+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
     let user = ["ACL", "SETUSER", "locker", "on", ">secret"];
     watched.servers[0].command::<()>(&[&user[..], &commands].concat());
@@ -225,9 +232,11 @@ async fn a_user_of_the_master_needs_to_be_allowed_to_ask_its_role() {
     assert_eq!(acquire(&node, "locks:a", SOON).await.unwrap(), AcquireReply::Granted);
 }
 
+/// Covers an unknown master name, a server that is not a Sentinel, and a Sentinel that is down or paused. The
+/// last two cases must fail before the request's timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sentinels_that_are_down_or_know_no_such_master_are_reported_by_the_timeout() {
-    let mut watched = Watched::start(&[]);
+async fn failed_sentinel_lookups_return_the_right_error_kind() {
+    let mut watched = SentinelGroup::start(&[]);
     let unknown = open_as(&watched, "unknown", SentinelNodeConnectionInfo::default());
     let failed = acquire(&unknown, "a", SOON).await.unwrap_err();
     assert_eq!(failed.kind(), BackendErrorKind::Transient, "{failed}");
@@ -238,7 +247,7 @@ async fn sentinels_that_are_down_or_know_no_such_master_are_reported_by_the_time
     let failed = acquire(&wrong, "a", SOON).await.unwrap_err();
     assert_eq!(failed.kind(), BackendErrorKind::Rejected, "{failed}");
 
-    // One of several is enough.
+    // The lookup succeeds as long as one of the listed addresses is a working Sentinel.
     let dead = Server::start();
     let urls = [dead.url(), watched.servers[0].url(), watched.sentinel.url()];
     drop(dead);

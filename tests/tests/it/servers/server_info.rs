@@ -1,4 +1,6 @@
-//! What a server reveals about itself, and what of it endangers locks.
+//! Tests what the client learns about a server from `INFO`, such as its identity, role, eviction policy and
+//! persistence. The tests start real servers with different settings and compare the resulting `ServerInfo`
+//! with those settings. They also check that `safe_servers_only` rejects servers that could lose locks.
 
 use std::{
     sync::Arc,
@@ -16,27 +18,31 @@ use redlock_tests::{
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
-const BOTH: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
+const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 
-/// What it reveals beside the first request of a new connection.
+/// Opens a new connection to `server`, and returns the details that the client learns from the probe that it
+/// sends with the first request.
 async fn info(adapter: Adapter, server: &Server) -> Arc<ServerInfo> {
     let node = adapter.open(&server.url());
     let token: Token = "00112233445566778899aabbccddeeff".parse().unwrap();
     let granted = node.acquire(Acquire::new(&"a".into(), &token, TTL, SOON)).await.unwrap();
     assert_eq!(granted, AcquireReply::Granted);
-    let info = node.server().expect("it has been asked");
+    let info = node.server().expect("the first request probes the server");
     node.release(Release::new(&"a".into(), &token, SOON)).await.unwrap();
     info
 }
 
+/// Returns the value of a field in the server's `INFO` output.
 fn field(server: &Server, section: &str, name: &str) -> String {
     let info: String = server.command(&["INFO", section]);
     let mut fields = info.lines().filter_map(|line| line.split_once(':'));
-    fields.find_map(|(field, value)| (field == name).then(|| value.to_owned())).expect("a field")
+    fields
+        .find_map(|(field, value)| (field == name).then(|| value.to_owned()))
+        .expect("INFO contains the field")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_reveals_what_it_is() {
+async fn server_info_reports_identity_role_settings_and_clock() {
     let server = Server::start_with(&[
         "--appendonly",
         "yes",
@@ -45,7 +51,7 @@ async fn a_server_reveals_what_it_is() {
         "--maxmemory-policy",
         "allkeys-lru",
     ]);
-    for adapter in BOTH {
+    for adapter in ADAPTERS {
         let (asked, wall) = (Instant::now(), SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
         let info = info(adapter, &server).await;
         assert_eq!(info.id.as_deref(), Some(&*field(&server, "server", "run_id")));
@@ -58,7 +64,7 @@ async fn a_server_reveals_what_it_is() {
         assert_eq!(info.is_persistent, Some(true));
         let clock = info.clock.unwrap();
         assert!(asked <= clock.asked && clock.asked <= clock.answered && clock.answered <= Instant::now());
-        // Both clocks are this machine's.
+        // The server runs on this machine, so its wall clock must agree with the test's wall clock.
         assert!(clock.since_epoch + Duration::from_millis(10) >= wall, "{clock:?} at {wall:?}");
         assert!(
             clock.since_epoch <= wall + asked.elapsed() + Duration::from_millis(10),
@@ -69,15 +75,16 @@ async fn a_server_reveals_what_it_is() {
     }
 }
 
-/// From Redis 7.0 on, it also remembers its own replication from before.
+/// Since Redis 7.0, a primary that restarts from an RDB file reports its previous replication ID in
+/// `master_replid2`. A promoted replica sets the same field, so the client could confuse the two.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_primary_that_restarts_from_a_file_is_no_promoted_replica() {
+async fn primary_restarted_from_a_snapshot_is_not_reported_as_promoted() {
     let mut primary = Server::start_with(&["--repl-diskless-sync-delay", "0"]);
     let port = primary.port().to_string();
     let replica = Server::start_with(&["--replicaof", "127.0.0.1", &port]);
-    let follows = || field(&replica, "replication", "master_link_status") == "up";
-    assert!(eventually(SOON, follows).await, "the replica does not follow");
-    // The replica may still be getting its first copy.
+    let is_replicating = || field(&replica, "replication", "master_link_status") == "up";
+    assert!(eventually(SOON, is_replicating).await, "replication did not start");
+    // Retry `SAVE`, because it fails while the primary is still writing the snapshot for the replica.
     assert!(eventually(SOON, || primary.try_command::<()>(&["SAVE"]).is_ok()).await, "not saved");
     primary.restart();
     let info = info(Adapter::RedisRs, &primary).await;
@@ -85,11 +92,11 @@ async fn a_primary_that_restarts_from_a_file_is_no_promoted_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_changes_in_a_server_is_noticed_within_seconds_where_a_guard_is_on() {
+async fn safe_servers_only_notices_a_configuration_change_within_seconds() {
     let server = Server::start_durable();
     let (plain, guarded) = (
-        BOTH.map(|adapter| adapter.manager([&server])),
-        BOTH.map(|adapter| adapter.manager([&server]).safe_servers_only()),
+        ADAPTERS.map(|adapter| adapter.manager([&server])),
+        ADAPTERS.map(|adapter| adapter.manager([&server]).safe_servers_only()),
     );
     let [plain, guarded] = [plain, guarded].map(|managers| managers.map(|manager| manager.build().unwrap()));
     for redlock in plain.iter().chain(&guarded) {
@@ -97,14 +104,14 @@ async fn what_changes_in_a_server_is_noticed_within_seconds_where_a_guard_is_on(
     }
     server.command::<()>(&["CONFIG", "SET", "maxmemory", "100mb"]);
     server.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    // A server is asked again after 5 s.
+    // A client that checks its servers repeats the probe once the previous result is 5 s old.
     tokio::time::sleep(Duration::from_millis(5_100)).await;
     let asked = server.calls("info");
     for redlock in &plain {
         redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
     }
-    // Each look at the statistics is one.
-    assert_eq!(server.calls("info") - asked, 1, "nobody needs to know");
+    // The one expected `INFO` call comes from the test itself, which reads the statistics.
+    assert_eq!(server.calls("info") - asked, 1, "a manager without safety checks must not probe again");
     for redlock in &guarded {
         let refused = redlock.lock("a", TTL).await.unwrap_err().to_string();
         assert!(refused.contains("allkeys-lru"), "{refused}");
@@ -112,12 +119,12 @@ async fn what_changes_in_a_server_is_noticed_within_seconds_where_a_guard_is_on(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_is_recognized_and_so_is_one_that_was_promoted() {
+async fn replicas_and_promoted_replicas_are_reported_as_risks() {
     let primary = Server::start_with(&["--repl-diskless-sync-delay", "0"]);
     let port = primary.port().to_string();
     let replica = Server::start_with(&["--replicaof", "127.0.0.1", &port, "--replica-read-only", "no"]);
-    let follows = || field(&replica, "replication", "master_link_status") == "up";
-    assert!(eventually(SOON, follows).await, "the replica does not follow");
+    let is_replicating = || field(&replica, "replication", "master_link_status") == "up";
+    assert!(eventually(SOON, is_replicating).await, "replication did not start");
     let info = info(Adapter::RedisRs, &replica).await;
     assert_eq!((info.role, info.was_promoted), (Some(ServerRole::Replica), Some(false)));
     assert!(info.risks().any(|risk| risk == ServerRisk::IsReplica));
@@ -130,7 +137,7 @@ async fn a_replica_is_recognized_and_so_is_one_that_was_promoted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_manager_of_safe_servers_only_rejects_the_others_with_the_reason() {
+async fn safe_servers_only_rejects_evicting_and_non_persistent_servers() {
     let durable = Server::start_durable();
     let evicts = Server::start_with(&[
         "--appendonly",
@@ -154,7 +161,7 @@ async fn a_manager_of_safe_servers_only_rejects_the_others_with_the_reason() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_call_that_is_not_polled_does_not_block_other_calls() {
     let servers = Server::start_some(3);
-    for adapter in BOTH {
+    for adapter in ADAPTERS {
         let redlock = adapter.manager(&servers).key_prefix(format!("{adapter:?}:")).build().unwrap();
         let mut stalled = redlock.lock("stalled", TTL).into_future();
         assert!(poll_once(&mut stalled).await.is_pending());

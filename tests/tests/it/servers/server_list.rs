@@ -1,4 +1,6 @@
-//! A change of the list of servers, while instances with the old and the new list run side by side.
+//! Tests which changes to the list of servers are safe while clients with the old and the new list run side
+//! by side. Two such clients repeatedly race for the same lock. Mutual exclusion holds only if every quorum
+//! of the old list shares a server with every quorum of the new list.
 
 use std::{future::IntoFuture as _, time::Duration};
 
@@ -7,13 +9,14 @@ use redlock_redis_rs::Redlock;
 use redlock_tests::{adapter::Adapter, server::Server};
 
 const TTL: Duration = Duration::from_secs(60);
-const TRIES: usize = 200;
-/// How many are under way at once.
-const AT_ONCE: usize = 20;
+const RACES: usize = 200;
+/// The number of races that run concurrently.
+const CONCURRENT_RACES: usize = 20;
 
-/// How often an instance with the old list and one with the new list both get a lock for which they try at
-/// the same time. A letter is a server.
-async fn both_hold(servers: &[Server], old: &str, new: &str) -> usize {
+/// Lets a client with the `old` list race against a client with the `new` list, and returns the number of
+/// races in which both acquired the lock. Each letter in a list stands for a server: `a` is `servers[0]`, `b`
+/// is `servers[1]`, and so on.
+async fn count_double_holds(servers: &[Server], old: &str, new: &str) -> usize {
     let manager = |list: &str| {
         let listed = list.bytes().map(|letter| &servers[usize::from(letter - b'a')]);
         Adapter::RedisRs.manager(listed).node_timeout(TTL).max_attempts(3).build().unwrap()
@@ -26,27 +29,28 @@ async fn both_hold(servers: &[Server], old: &str, new: &str) -> usize {
         usize::from(locks.len() == 2 && locks.iter().all(|lock| lock.is_valid()))
     };
     let mut both = 0;
-    for first in (0..TRIES).step_by(AT_ONCE) {
-        both += join_all((first..first + AT_ONCE).map(&attempt)).await.into_iter().sum::<usize>();
+    for first in (0..RACES).step_by(CONCURRENT_RACES) {
+        both += join_all((first..first + CONCURRENT_RACES).map(&attempt)).await.into_iter().sum::<usize>();
     }
     both
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_that_changes_by_one_server_at_a_time_never_gives_two_clients_a_lock() {
+async fn adding_or_removing_one_server_preserves_mutual_exclusion() {
     let servers = Server::start_some(5);
-    // `c` is replaced by `d`, while it works and when it is dead; a fifth server follows.
+    // The first two steps replace `c` with `d` while `c` still works. The next two are the procedure for a
+    // `c` that has failed. The last step adds a fifth server.
     let steps = [("abc", "abcd"), ("abcd", "abd"), ("abc", "ab"), ("ab", "abd"), ("abcd", "abcde")];
     for (old, new) in steps {
-        assert_eq!(both_hold(&servers, old, new).await, 0, "{old} to {new}");
+        assert_eq!(count_double_holds(&servers, old, new).await, 0, "{old} to {new}");
         servers.iter().for_each(|server| server.command::<()>(&["FLUSHALL"]));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_in_which_a_server_is_swapped_gives_two_clients_a_lock() {
+async fn swapping_a_server_or_adding_two_breaks_mutual_exclusion() {
     let servers = Server::start_some(5);
     for new in ["abd", "abcde"] {
-        assert!(both_hold(&servers, "abc", new).await > 0, "{new}");
+        assert!(count_double_holds(&servers, "abc", new).await > 0, "{new}");
     }
 }

@@ -1,4 +1,7 @@
-//! TLS connections, on both runtimes, to servers with certificates that were made for the run.
+//! Tests TLS connections to real servers, mostly on both tokio and smol. Each test creates its own
+//! certificate authority (CA) and uses it to sign certificates for the servers and clients. The tests cover
+//! working setups, and the errors for untrusted certificates and for a URL scheme that does not match the
+//! port.
 
 use std::{fs, future::Future, path::Path, time::Instant};
 
@@ -33,31 +36,33 @@ use crate::connections::{
     requests::{self, SOON, TTL, proxy_to},
 };
 
-/// A certificate authority, and certificates that it signs.
+/// A self-signed CA, with a temporary directory for the certificate files that the servers read.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Authority {
     fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let folder = TempDir::new().unwrap();
-        params.distinguished_name.push(DnType::CommonName, folder.path().display().to_string());
+        let directory = TempDir::new().unwrap();
+        params.distinguished_name.push(DnType::CommonName, directory.path().display().to_string());
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        fs::write(folder.path().join("ca.pem"), issuer.pem()).unwrap();
-        Self { issuer, folder }
+        fs::write(directory.path().join("ca.pem"), issuer.pem()).unwrap();
+        Self { issuer, directory }
     }
 
-    /// A certificate and its key, for a server with this name or address, or for a client.
+    /// Issues a certificate for `name`, which is a host name, an IP address or a client's name. Returns the
+    /// certificate and its private key in PEM format.
     fn sign(&self, name: &str) -> (String, String) {
         let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new([name.to_owned()]).unwrap();
         (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
     }
 
-    /// Trusts this authority, and has a certificate signed by `client`.
+    /// Returns TLS settings for a client that trusts this CA. If `client` is given, the settings include a
+    /// client certificate signed by that CA.
     fn certificates(&self, client: Option<&Self>) -> TlsCertificates {
         let client_tls = client.map(|authority| {
             let (certificate, key) = authority.sign("client");
@@ -66,10 +71,12 @@ impl Authority {
         TlsCertificates { client_tls, root_cert: Some(self.issuer.pem().into_bytes()) }
     }
 
-    /// The options of a server.
+    /// Issues a server certificate for `name`, and returns the command-line options that make a server use it
+    /// on `port`. `auth_clients` is "yes" if the server should require client certificates, and "no"
+    /// otherwise.
     fn options(&self, name: &str, port: u16, auth_clients: &str) -> Vec<String> {
         let (certificate, key) = self.sign(name);
-        let file = |name: &str| self.folder.path().join(name).to_str().unwrap().to_owned();
+        let file = |name: &str| self.directory.path().join(name).to_str().unwrap().to_owned();
         let (certificate_file, key_file) = (file(&format!("{port}.pem")), file(&format!("{port}.key")));
         write(&certificate_file, &certificate);
         write(&key_file, &key);
@@ -114,15 +121,16 @@ fn strs(options: &[String]) -> Vec<&str> {
     options.iter().map(String::as_str).collect()
 }
 
-async fn ask_once(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
+async fn acquire_once(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
     requests::acquire(node, "a", SOON).await
 }
 
-/// On a busy machine, a handshake may take longer than the 2 s for which a request waits for it.
+/// Sends an acquire request, and retries if it times out. A request waits only 2 s for the TLS handshake,
+/// which can take longer on a busy machine.
 async fn acquire(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
     let start = Instant::now();
     loop {
-        match ask_once(node).await {
+        match acquire_once(node).await {
             Err(error) if error.message().contains("no answer within") && start.elapsed() < TTL => {}
             answer => return answer,
         }
@@ -133,13 +141,15 @@ fn source(error: &BackendError) -> String {
     std::error::Error::source(error).map(ToString::to_string).unwrap_or_default()
 }
 
-/// On tokio, and on smol.
-fn on_both<F: Future<Output = ()>>(run: impl Fn() -> F) {
+/// Runs a test first on tokio and then on smol.
+fn on_tokio_and_smol<F: Future<Output = ()>>(run: impl Fn() -> F) {
     tokio::runtime::Runtime::new().unwrap().block_on(run());
     smol::block_on(run());
 }
 
-async fn works(builder: RedlockBuilder, servers: &[TlsServer]) {
+/// Asserts that a manager from `builder` can acquire, extend and release a lock, and that a second attempt
+/// fails while the lock is held.
+async fn assert_locking_works(builder: RedlockBuilder, servers: &[TlsServer]) {
     let redlock = builder.build().unwrap();
     let mut lock = redlock.lock("a", TTL).await.unwrap();
     let held = |server: &&TlsServer| server.server.get("a").as_deref() == Some(lock.token().as_str());
@@ -150,37 +160,45 @@ async fn works(builder: RedlockBuilder, servers: &[TlsServer]) {
 }
 
 #[test]
-fn a_private_authority_and_a_clients_certificate_are_enough_on_both_runtimes() {
+fn mutual_tls_with_a_private_ca_works_on_both_runtimes() {
     let authority = Authority::new();
     let servers = [(); 3].map(|()| TlsServer::start(&authority, "127.0.0.1", "yes"));
     let opened = || servers.iter().map(|server| server.open(authority.certificates(Some(&authority))));
-    let own = |server: &TlsServer| {
+    let from_client = |server: &TlsServer| {
         let client = Client::build_with_tls(server.url(), authority.certificates(Some(&authority)));
         RedisBackend::from_client(client.unwrap())
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        works(Redlock::builder(TokioRuntime::current()).nodes(opened()), &servers).await;
-        works(Redlock::builder(TokioRuntime::current()).nodes(servers.iter().map(own)), &servers).await;
+        assert_locking_works(Redlock::builder(TokioRuntime::current()).nodes(opened()), &servers).await;
+        assert_locking_works(
+            Redlock::builder(TokioRuntime::current()).nodes(servers.iter().map(from_client)),
+            &servers,
+        )
+        .await;
     });
     smol::block_on(async {
-        works(Redlock::builder(SmolRuntime::new()).nodes(opened()), &servers).await;
-        works(Redlock::builder(SmolRuntime::new()).nodes(servers.iter().map(own)), &servers).await;
+        assert_locking_works(Redlock::builder(SmolRuntime::new()).nodes(opened()), &servers).await;
+        assert_locking_works(
+            Redlock::builder(SmolRuntime::new()).nodes(servers.iter().map(from_client)),
+            &servers,
+        )
+        .await;
     });
 }
 
 #[test]
-fn a_certificate_that_is_not_trusted_is_rejected_with_the_reason() {
+fn untrusted_server_certificate_is_rejected_with_the_reason() {
     let (authority, other) = (Authority::new(), Authority::new());
     let server = TlsServer::start(&authority, "127.0.0.1", "no");
-    let elsewhere = TlsServer::start(&authority, "elsewhere.example", "no");
-    on_both(async || {
+    let wrong_name = TlsServer::start(&authority, "elsewhere.example", "no");
+    on_tokio_and_smol(async || {
         assert_eq!(acquire(&server.open(authority.certificates(None))).await.unwrap(), AcquireReply::Granted);
-        let by_the_system = RedisBackend::open(server.url()).unwrap();
+        let with_system_roots = RedisBackend::open(server.url()).unwrap();
         for (node, reason) in [
             (server.open(other.certificates(None)), "UnknownIssuer"),
-            (elsewhere.open(authority.certificates(None)), "not valid for name"),
-            (by_the_system, "UnknownIssuer"),
+            (wrong_name.open(authority.certificates(None)), "not valid for name"),
+            (with_system_roots, "UnknownIssuer"),
         ] {
             let refused = acquire(&node).await.unwrap_err();
             let text = source(&refused);
@@ -192,10 +210,10 @@ fn a_certificate_that_is_not_trusted_is_rejected_with_the_reason() {
 }
 
 #[test]
-fn a_client_without_a_certificate_that_the_server_trusts_is_rejected_with_the_reason() {
+fn missing_or_untrusted_client_certificate_is_rejected() {
     let (authority, other) = (Authority::new(), Authority::new());
     let server = TlsServer::start(&authority, "127.0.0.1", "yes");
-    on_both(async || {
+    on_tokio_and_smol(async || {
         for client in [None, Some(&other)] {
             let refused = acquire(&server.open(authority.certificates(client))).await.unwrap_err();
             let text = source(&refused);
@@ -206,16 +224,16 @@ fn a_client_without_a_certificate_that_the_server_trusts_is_rejected_with_the_re
 }
 
 #[test]
-fn tls_where_there_is_none_and_none_where_there_is_tls_end_by_the_timeout() {
+fn tls_mismatch_between_url_and_port_fails_without_hanging() {
     let authority = Authority::new();
     let server = TlsServer::start(&authority, "127.0.0.1", "no");
-    on_both(async || {
+    on_tokio_and_smol(async || {
         let plain = RedisBackend::open(format!("redis://127.0.0.1:{}", server.port.number())).unwrap();
         let url = format!("rediss://{}", server.server.address());
         let encrypted = RedisBackend::open_tls(url, authority.certificates(None)).unwrap();
         for node in [plain, encrypted] {
             let start = Instant::now();
-            let failed = ask_once(&node).await.unwrap_err();
+            let failed = acquire_once(&node).await.unwrap_err();
             assert_eq!(failed.kind(), BackendErrorKind::Indeterminate, "{failed}");
             assert!(start.elapsed() < SOON / 2, "{node:?} took {:?}", start.elapsed());
         }
@@ -223,9 +241,9 @@ fn tls_where_there_is_none_and_none_where_there_is_tls_end_by_the_timeout() {
 }
 
 #[test]
-fn sockets_under_tls_have_the_options_that_a_lock_needs() {
+fn tls_connections_use_the_required_socket_options() {
     let authority = Authority::new();
-    on_both(async || {
+    on_tokio_and_smol(async || {
         let server = TlsServer::start(&authority, "127.0.0.1", "no");
         let node = server.open(authority.certificates(None));
         assert_eq!(acquire(&node).await.unwrap(), AcquireReply::Granted);
@@ -234,12 +252,12 @@ fn sockets_under_tls_have_the_options_that_a_lock_needs() {
 }
 
 #[test]
-fn a_cluster_with_tls_is_a_node_by_its_client() {
+fn cluster_client_with_tls_works_as_a_node() {
     let authority = Authority::new();
     let port = ReservedPort::new();
     let options = authority.options("127.0.0.1", port.number(), "yes");
     let cluster = Cluster::start(1, &[&strs(&options)[..], &["--tls-cluster", "yes"]].concat());
-    on_both(async || {
+    on_tokio_and_smol(async || {
         let client = ClusterClientBuilder::new([format!("rediss://127.0.0.1:{}", port.number())])
             .certs(authority.certificates(Some(&authority)))
             .retries(0)
@@ -251,7 +269,7 @@ fn a_cluster_with_tls_is_a_node_by_its_client() {
 }
 
 #[test]
-fn a_url_without_tls_is_no_place_for_certificates() {
+fn open_tls_rejects_a_plain_url_or_malformed_certificate() {
     let certificates = Authority::new().certificates(None);
     assert!(RedisBackend::open_tls("redis://127.0.0.1", certificates).is_err());
     let nonsense =
@@ -261,13 +279,13 @@ fn a_url_without_tls_is_no_place_for_certificates() {
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_url_without_tls_for_a_port_with_it_is_doubted_until_the_port_has_answered(
+async fn error_suggests_tls_only_if_the_port_has_never_replied(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
 ) {
     let server = TlsServer::start(&Authority::new(), "127.0.0.1", "no");
     for credentials in ["", ":secret@"] {
         let node = adapter.open(&format!("redis://{credentials}127.0.0.1:{}", server.port.number()));
-        let error = ask_once(&*node).await.unwrap_err();
+        let error = acquire_once(&*node).await.unwrap_err();
         assert_eq!(error.kind(), BackendErrorKind::Indeterminate, "{error}");
         assert!(error.message().contains("`rediss://`"), "{error}");
     }
@@ -276,13 +294,13 @@ async fn a_url_without_tls_for_a_port_with_it_is_doubted_until_the_port_has_answ
     assert_eq!(acquire(&*node).await.unwrap(), AcquireReply::Granted);
     proxy.refuse();
     for _ in 0..3 {
-        let error = ask_once(&*node).await.unwrap_err();
+        let error = acquire_once(&*node).await.unwrap_err();
         assert!(!error.message().contains("`rediss://`"), "{error}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fred_accepts_a_private_authority_and_reports_an_unknown_one() {
+async fn fred_accepts_a_private_ca_only_if_configured_to_trust_it() {
     let authority = Authority::new();
     let server = TlsServer::start(&authority, "127.0.0.1", "no");
 

@@ -1,4 +1,6 @@
-//! Every part of a node's URL takes effect or is an error, and no password is ever printed.
+//! Tests how node URLs are parsed. Every part of a URL must either take effect or cause an error, and a
+//! password must never appear in a node's name, its `Debug` output or an error. The tests pass the same URLs
+//! to the constructors of both adapters. They need no server, because opening a node does not connect.
 
 use std::fmt::{Debug, Display};
 
@@ -8,7 +10,8 @@ use redlock_redis_rs::{
     redis::{TlsCertificates, sentinel::SentinelNodeConnectionInfo},
 };
 
-/// The name of an opened node, or its error, in every way in which that can be printed, in one line.
+/// All the text that opening a node can produce, on one line. `Ok` holds the node's name and `Debug` output,
+/// and `Err` holds the error's `Display` and `Debug` output.
 type Printed = Result<String, String>;
 
 fn printed<N: LockBackend + Debug, E: Display + Debug>(opened: Result<N, E>) -> Printed {
@@ -17,10 +20,11 @@ fn printed<N: LockBackend + Debug, E: Display + Debug>(opened: Result<N, E>) -> 
         .map_err(|error| format!("{error} {error:?}").replace('\n', "\\n"))
 }
 
-/// With each of the constructors that accept a URL.
+/// Opens `url` with every constructor that accepts a URL, adapting the scheme where necessary. Returns a
+/// label and the printed result for each constructor.
 fn open_all(url: &str) -> [(&'static str, Printed); 5] {
     let certificates = || TlsCertificates { client_tls: None, root_cert: None };
-    let (url_of_cluster, url_of_sentinel) = (
+    let (cluster_url, sentinel_url) = (
         url.replacen("redis://", "redis-cluster://", 1),
         url.replacen("redis://", "redis-sentinel://", 1).replace('?', "?sentinelServiceName=main&"),
     );
@@ -33,14 +37,14 @@ fn open_all(url: &str) -> [(&'static str, Printed); 5] {
         (
             "fred",
             printed(FredBackend::open(url))
-                .and(printed(FredBackend::open(&url_of_cluster)))
-                .and(printed(FredBackend::open(&url_of_sentinel))),
+                .and(printed(FredBackend::open(&cluster_url)))
+                .and(printed(FredBackend::open(&sentinel_url))),
         ),
     ]
 }
 
 #[test]
-fn url_parts_that_a_client_would_ignore_are_errors_that_name_the_part() {
+fn unsupported_url_part_is_rejected_and_named_in_the_error() {
     for (rest, part) in [
         ("?db=4", "the parameter `db`"),
         ("?database=4", "the parameter `database`"),
@@ -51,15 +55,16 @@ fn url_parts_that_a_client_would_ignore_are_errors_that_name_the_part() {
         ("#hidden", "fragment"),
         ("/hidden", "path"),
     ] {
-        for (how, outcome) in open_all(&format!("redis://a.example:6379{rest}")) {
-            let error = outcome.expect_err(&format!("{how}: {rest}"));
-            assert!(error.contains(part) && !error.contains("hidden"), "{how}: {rest}: {error}");
+        for (constructor, outcome) in open_all(&format!("redis://a.example:6379{rest}")) {
+            let error = outcome.expect_err(&format!("{constructor}: {rest}"));
+            assert!(error.contains(part) && !error.contains("hidden"), "{constructor}: {rest}: {error}");
         }
     }
 }
 
+/// Also checks that supported query parameters are accepted, and that repeated or invalid ones are rejected.
 #[test]
-fn a_database_counts_where_there_is_one_and_is_an_error_elsewhere() {
+fn database_number_is_used_where_supported_and_rejected_elsewhere() {
     let url = "redis://a.example/4";
     assert_eq!(RedisBackend::open(url).unwrap().name().unwrap(), "a.example:6379/4");
     assert_eq!(FredBackend::open(url).unwrap().name().unwrap(), "a.example:6379/4");
@@ -67,7 +72,7 @@ fn a_database_counts_where_there_is_one_and_is_an_error_elsewhere() {
         printed(RedisBackend::open_sentinel([url], "main", SentinelNodeConnectionInfo::default())),
         printed(FredBackend::open("redis-cluster://a.example:1/4")),
     ] {
-        let error = error.expect_err("no database");
+        let error = error.expect_err("this URL cannot select a database");
         assert!(error.contains("path"), "{error}");
     }
     for url in ["redis://a.example?protocol=3", "redis+unix:///run/socket?db=4&user=me&pass=secret"] {
@@ -77,7 +82,8 @@ fn a_database_counts_where_there_is_one_and_is_an_error_elsewhere() {
         let error = printed(RedisBackend::open(url)).expect_err(url);
         assert!(error.contains("more than once"), "{error}");
     }
-    let error = printed(RedisBackend::open("redis://a.example?protocol=hidden")).expect_err("no protocol");
+    let error = printed(RedisBackend::open("redis://a.example?protocol=hidden"))
+        .expect_err("the protocol is invalid");
     assert!(error.contains("protocol") && !error.contains("hidden"), "{error}");
     let sentinel =
         "redis-sentinel://a.example:1/4?sentinelServiceName=main&node=b.example:2&node=c.example:3";
@@ -88,57 +94,58 @@ fn a_database_counts_where_there_is_one_and_is_an_error_elsewhere() {
 }
 
 #[test]
-fn no_part_of_a_password_is_printed_whatever_is_in_it_and_wherever_it_is() {
-    let odd = (0..=0x7f_u8).map(char::from).chain(['ä', '\u{a0}', '\u{2028}', '𝄞']);
-    for odd in odd {
+fn passwords_with_special_characters_are_never_printed() {
+    let characters = (0..=0x7f_u8).map(char::from).chain(['ä', '\u{a0}', '\u{2028}', '𝄞']);
+    for special in characters {
         let mut urls = Vec::new();
         for secret in [
-            format!("{odd}secret"),
-            format!("secret{odd}"),
-            format!("sec{odd}secret"),
-            format!("12345{odd}secret"),
-            format!("1{odd}secret://secret"),
-            format!("1{odd}?secret=secret&node=secret"),
-            format!("1{odd}/secret/?protocol=secret"),
-            format!("1{odd}#secret"),
+            format!("{special}secret"),
+            format!("secret{special}"),
+            format!("sec{special}secret"),
+            format!("12345{special}secret"),
+            format!("1{special}secret://secret"),
+            format!("1{special}?secret=secret&node=secret"),
+            format!("1{special}/secret/?protocol=secret"),
+            format!("1{special}#secret"),
         ] {
             for (user, password) in [("app", &*secret), ("", &*secret), (&*secret, "x"), (&*secret, &*secret)]
             {
                 urls.push(format!("redis://{user}:{password}@a.example:6379/4"));
-                // A text that begins with a slash is the path of a socket.
+                // Skip a user name that starts with a slash. The URL would then contain a socket path rather
+                // than credentials, and paths are printed.
                 if !user.starts_with('/') {
                     urls.push(format!("redis+unix://{user}:{password}@a.example/run"));
                 }
                 urls.push(format!("{user}:{password}@a.example"));
             }
         }
-        urls.push(format!("redis://a.example?protocol=secret{odd}"));
-        urls.push(format!("redis://a.example:1?node=secret{odd}:secret"));
+        urls.push(format!("redis://a.example?protocol=secret{special}"));
+        urls.push(format!("redis://a.example:1?node=secret{special}:secret"));
         for url in urls {
-            for (how, outcome) in open_all(&url) {
+            for (constructor, outcome) in open_all(&url) {
                 let printed = outcome.unwrap_or_else(|error| error);
-                assert!(!printed.contains("secret"), "{how}: {url}: {printed}");
+                assert!(!printed.contains("secret"), "{constructor}: {url}: {printed}");
             }
         }
     }
 }
 
 #[test]
-fn an_unencoded_password_is_reported_and_works_once_encoded() {
-    for odd in ['/', '?', '#', ' ', '\t'] {
-        for (how, outcome) in open_all(&format!("redis://app:12345{odd}x@a.example:6379")) {
-            let error = outcome.expect_err(how);
-            assert!(error.contains("percent-encoded"), "{how}: {error}");
+fn special_characters_in_a_password_must_be_percent_encoded() {
+    for special in ['/', '?', '#', ' ', '\t'] {
+        for (constructor, outcome) in open_all(&format!("redis://app:12345{special}x@a.example:6379")) {
+            let error = outcome.expect_err(constructor);
+            assert!(error.contains("percent-encoded"), "{constructor}: {error}");
         }
-        let encoded = format!("redis://app:12345%{:02X}x@a.example:6379?", u32::from(odd));
-        for (how, outcome) in open_all(&encoded) {
-            assert!(outcome.is_ok(), "{how}: {encoded}: {outcome:?}");
+        let encoded = format!("redis://app:12345%{:02X}x@a.example:6379?", u32::from(special));
+        for (constructor, outcome) in open_all(&encoded) {
+            assert!(outcome.is_ok(), "{constructor}: {encoded}: {outcome:?}");
         }
     }
 }
 
 #[test]
-fn a_node_at_an_ipv6_address_is_named_by_a_valid_address() {
+fn ipv6_node_names_keep_their_brackets() {
     let (url, name) = ("redis://[::1]:17005/4", "[::1]:17005/4");
     let login = SentinelNodeConnectionInfo::default;
     assert_eq!(RedisBackend::open(url).unwrap().name().unwrap(), name);

@@ -1,4 +1,8 @@
-//! What wakes a watch on a real server, and what keeps a node from watching.
+//! Tests release notifications on real servers. A watch asks a server to report changes to a key
+//! (`CLIENT TRACKING`), and completes once the key is free, so that a waiter need not sleep for its whole
+//! retry delay. The tests check which commands complete a watch, and what happens if a connection breaks or a
+//! server does not allow tracking. They tell that a watch has started by counting the server's `GET` calls,
+//! because a watch reads its key.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,42 +22,42 @@ use rstest::rstest;
 use tokio::{runtime::Builder, task::JoinHandle};
 
 const TTL: Duration = Duration::from_secs(60);
-/// For what is bound to happen: a machine may be busy.
+/// The timeout for events that must happen eventually. It is generous because the machine may be busy.
 const LONG: Duration = Duration::from_secs(60);
-/// The commands of other libraries.
-const THEIR_RELEASE: &str =
+/// The script with which other Redlock libraries release a lock.
+const OTHER_LIBRARY_RELEASE: &str =
     r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end"#;
 
-type Watched = Result<(), (BackendErrorKind, String)>;
+type WatchResult = Result<(), (BackendErrorKind, String)>;
 
-async fn watch(node: &dyn LockBackend, name: &str) -> Watched {
+async fn watch(node: &dyn LockBackend, name: &str) -> WatchResult {
     let names = Resources::from(name);
     let watched = node.watch(Watch::new(&names, LONG)).await;
     watched.map_err(|error| (error.kind(), format!("{error}: {error:?}")))
 }
 
-fn begin(node: &Arc<dyn LockBackend>, name: &'static str) -> JoinHandle<Watched> {
+fn spawn_watch(node: &Arc<dyn LockBackend>, name: &'static str) -> JoinHandle<WatchResult> {
     let node = node.clone();
     tokio::spawn(async move { watch(&*node, name).await })
 }
 
-/// Begins a watch of the key "a", which another client holds, and returns when the server has been asked for
-/// it.
-async fn begun(node: &Arc<dyn LockBackend>, server: &Server) -> JoinHandle<Watched> {
+/// Sets the key "a" as if another client held the lock, and spawns a watch on it. Returns once the watch has
+/// read the key from the server.
+async fn watch_held_key(node: &Arc<dyn LockBackend>, server: &Server) -> JoinHandle<WatchResult> {
     server.command::<()>(&["SET", "a", "theirs", "PX", "600000"]);
     let before = server.calls("get");
-    let watching = begin(node, "a");
+    let watching = spawn_watch(node, "a");
     assert!(eventually(LONG, || server.calls("get") > before).await);
     watching
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_is_woken_by_whatever_frees_its_key(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn watch_completes_on_any_command_that_frees_the_key(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let node = adapter.open(&server.url());
-    let frees: [&[&str]; 7] = [
-        &["EVAL", THEIR_RELEASE, "1", "a", "theirs"],
+    let freeing_commands: [&[&str]; 7] = [
+        &["EVAL", OTHER_LIBRARY_RELEASE, "1", "a", "theirs"],
         &["DEL", "a"],
         &["UNLINK", "a"],
         &["RENAME", "a", "b"],
@@ -61,24 +65,24 @@ async fn a_watch_is_woken_by_whatever_frees_its_key(#[values(RedisRs, Fred)] ada
         &["FLUSHALL"],
         &["FLUSHDB"],
     ];
-    for frees in frees {
-        let watching = begun(&node, &server).await;
-        server.command::<Value>(frees);
-        assert_eq!(watching.await.unwrap(), Ok(()), "{frees:?}");
+    for command in freeing_commands {
+        let watching = watch_held_key(&node, &server).await;
+        server.command::<Value>(command);
+        assert_eq!(watching.await.unwrap(), Ok(()), "{command:?}");
     }
     assert_eq!(watch(&*node, "free").await, Ok(()));
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_goes_on_after_an_extension_or_another_owner(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn watch_continues_after_an_extension_or_a_change_of_holder(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let node = adapter.open(&server.url());
-    let watching = begun(&node, &server).await;
+    let watching = watch_held_key(&node, &server).await;
     for changes in [&["PEXPIRE", "a", "700000"][..], &["SET", "a", "another's", "PX", "600000"]] {
         let before = server.calls("get");
         server.command::<Value>(changes);
-        assert!(eventually(LONG, || server.calls("get") > before).await, "it is read again");
+        assert!(eventually(LONG, || server.calls("get") > before).await, "the watch must reread the key");
         assert!(!watching.is_finished(), "{changes:?}");
     }
     server.command::<()>(&["DEL", "a"]);
@@ -87,9 +91,7 @@ async fn a_watch_goes_on_after_an_extension_or_another_owner(#[values(RedisRs, F
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_watches_share_one_connection_and_a_lock_that_nobody_waits_for_needs_none(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn concurrent_watches_share_one_connection(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let redlock = adapter.manager([&server]).build().unwrap();
     redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
@@ -98,27 +100,26 @@ async fn many_watches_share_one_connection_and_a_lock_that_nobody_waits_for_need
     assert!(eventually(LONG, || server.clients().is_empty()).await);
 
     let node = adapter.open(&server.url());
-    let first = begun(&node, &server).await;
-    let others: Vec<_> = (0..100).map(|_| begin(&node, "a")).collect();
+    let first = watch_held_key(&node, &server).await;
+    let others: Vec<_> = (0..100).map(|_| spawn_watch(&node, "a")).collect();
     server.command::<()>(&["DEL", "a"]);
     for watching in others.into_iter().chain([first]) {
         assert_eq!(watching.await.unwrap(), Ok(()));
     }
     assert!(eventually(LONG, || server.clients().len() == 1).await, "{:?}", server.clients());
-    // One before the release, one after it, and those of watches that began later.
+    // The 101 watches also share their reads. The client reads the key once before the release and once after
+    // it, plus some reads for watches that started late.
     assert!(server.calls("get") - gets < 60, "{}", server.calls("get"));
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_watch_ends_with_its_connection_and_the_next_one_makes_another(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn watch_fails_on_disconnect_and_the_next_watch_reconnects(#[values(RedisRs, Fred)] adapter: Adapter) {
     let mut server = Server::start();
     let node = adapter.open(&server.url());
-    for kills in [false, true] {
-        let watching = begun(&node, &server).await;
-        if kills {
+    for restart in [false, true] {
+        let watching = watch_held_key(&node, &server).await;
+        if restart {
             server.restart_empty();
         } else {
             server.command::<u64>(&["CLIENT", "KILL", "TYPE", "normal"]);
@@ -126,20 +127,21 @@ async fn a_watch_ends_with_its_connection_and_the_next_one_makes_another(
         let (kind, text) = watching.await.unwrap().unwrap_err();
         assert_eq!(kind, BackendErrorKind::Indeterminate, "{text}");
     }
-    let watching = begun(&node, &server).await;
+    let watching = watch_held_key(&node, &server).await;
     server.command::<()>(&["DEL", "a"]);
     assert_eq!(watching.await.unwrap(), Ok(()));
 }
 
-/// Each runtime has a connection of its own.
+/// Each runtime has its own connection for watches, so shutting down one runtime must not affect a watch on
+/// another.
 #[rstest]
-fn a_watch_outlives_the_runtime_that_watched_first(#[values(RedisRs, Fred)] adapter: Adapter) {
+fn watch_survives_the_shutdown_of_another_runtime(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let node = adapter.open(&server.url());
     let runtime = || Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (first, second) = (runtime(), runtime());
-    first.block_on(async { drop(begun(&node, &server).await) });
-    let others = second.block_on(begun(&node, &server));
+    first.block_on(async { drop(watch_held_key(&node, &server).await) });
+    let others = second.block_on(watch_held_key(&node, &server));
     first.shutdown_timeout(LONG);
     server.command::<()>(&["DEL", "a"]);
     assert_eq!(second.block_on(others).unwrap(), Ok(()));
@@ -147,16 +149,14 @@ fn a_watch_outlives_the_runtime_that_watched_first(#[values(RedisRs, Fred)] adap
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_needs_the_permission_to_watch_and_one_without_it_is_rejected_once(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn watch_requires_acl_permissions_and_remembers_a_rejection(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~a", "+get", "+ping"];
     let url = format!("redis://locker:secret@{}", server.address());
     server.command::<()>(&[&user[..], &["+client|tracking", "+client|id"]].concat());
     server.command::<()>(&["SET", "a", "theirs", "PX", "600000"]);
     let node = adapter.open(&url);
-    let watching = begin(&node, "a");
+    let watching = spawn_watch(&node, "a");
     assert!(eventually(LONG, || server.calls("get") > 0).await);
     server.command::<()>(&["DEL", "a"]);
     assert_eq!(watching.await.unwrap(), Ok(()));
@@ -166,24 +166,25 @@ async fn a_user_needs_the_permission_to_watch_and_one_without_it_is_rejected_onc
 
     server.command::<()>(&user);
     let node = adapter.open(&url);
-    let made = |server: &Server| {
+    let connections_received = |server: &Server| {
         let stats: String = server.command(&["INFO", "stats"]);
         let line = stats.lines().find_map(|line| line.strip_prefix("total_connections_received:"));
         line.unwrap().trim().parse::<u64>().unwrap()
     };
-    let before = made(&server);
+    let before = connections_received(&server);
     for _ in 0..5 {
         let (kind, text) = watch(&*node, "a").await.unwrap_err();
         assert_eq!(kind, BackendErrorKind::Rejected, "{text}");
         assert!(text.contains("NOPERM"), "{text}");
     }
-    assert_eq!(made(&server) - before, 2, "of which one counts");
+    assert_eq!(connections_received(&server) - before, 2, "one connection for all watches, and one for INFO");
 }
 
-/// A server, or a proxy before it, that knows neither RESP3 nor tracking.
+/// The fake server imitates a server or proxy that lacks RESP3 or client tracking. The client must remember
+/// the refusal instead of reconnecting for every watch.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_cannot_watch_is_asked_once(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn server_without_tracking_support_is_tried_only_once(#[values(RedisRs, Fred)] adapter: Adapter) {
     for (command, refusal) in [
         ("HELLO", Reply::say("-ERR unknown command 'HELLO'")),
         ("HELLO", Reply::Close),
@@ -212,12 +213,10 @@ async fn a_server_that_cannot_watch_is_asked_once(#[values(RedisRs, Fred)] adapt
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_does_not_answer_or_is_down_can_be_watched_later(
-    #[values(RedisRs, Fred)] adapter: Adapter,
-) {
+async fn watching_works_again_after_a_timeout_or_an_outage(#[values(RedisRs, Fred)] adapter: Adapter) {
     let mut server = Server::start();
     let proxy = Proxy::to(&server);
-    proxy.swallow_first(1);
+    proxy.blackhole_first(1);
     let node = adapter.open(&proxy.url());
     let (kind, text) = watch(&*node, "a").await.unwrap_err();
     assert_eq!(kind, BackendErrorKind::Indeterminate, "{text}");
@@ -232,33 +231,35 @@ async fn a_server_that_does_not_answer_or_is_down_can_be_watched_later(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_that_is_extended_and_released_wakes_a_watch() {
+async fn watch_completes_when_an_extended_lock_is_released() {
     let servers = [Server::start()];
     let redlock = manager(&servers).build().unwrap();
     let mut lock = redlock.lock("b", TTL).await.unwrap();
     let node = RedisRs.open(&servers[0].url());
-    let watching = begin(&node, "b");
+    let watching = spawn_watch(&node, "b");
     assert!(eventually(LONG, || servers[0].calls("get") > 0).await);
     lock.extend(2 * TTL).await.unwrap();
     lock.unlock().await.unwrap();
     assert_eq!(watching.await.unwrap(), Ok(()));
 }
 
-/// A manager of another process, which waits for a report and no delay.
-fn patient(adapter: Adapter, servers: &[Server]) -> Redlock {
+/// Returns a manager whose retry delay is a whole day, so that only a release notification can wake its calls
+/// during a test.
+fn manager_with_long_delay(adapter: Adapter, servers: &[Server]) -> Redlock {
     adapter.manager(servers).retry_delay(24 * 60 * LONG).retry_count(1).build().unwrap()
 }
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_had_as_soon_as_another_library_releases_it_or_its_holder_is_dead(
+async fn waiter_wakes_when_another_librarys_lock_is_released_or_expires(
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {
     let servers = Server::start_some(3);
-    for dies in [false, true] {
-        // One that has just released the lock would look before it tries.
-        let redlock = patient(adapter, &servers);
-        let ttl = if dies { "1500" } else { "600000" };
+    for expires in [false, true] {
+        // Use a new manager for each case. A manager that has just released the lock would check the keys
+        // before its first attempt, but this test expects that attempt to be made and to fail.
+        let redlock = manager_with_long_delay(adapter, &servers);
+        let ttl = if expires { "1500" } else { "600000" };
         for server in &servers {
             server.command::<()>(&["SET", "a", "theirs", "PX", ttl]);
         }
@@ -267,13 +268,13 @@ async fn a_lock_is_had_as_soon_as_another_library_releases_it_or_its_holder_is_d
             let redlock = redlock.clone();
             tokio::spawn(async move { redlock.lock("a", TTL).await })
         };
-        if !dies {
+        if !expires {
             let watched = || {
                 servers.iter().zip(&before).filter(|(server, before)| server.calls("get") > **before).count()
             };
             assert!(eventually(LONG, || watched() >= 2).await);
             for server in &servers {
-                server.command::<Value>(&["EVAL", THEIR_RELEASE, "1", "a", "theirs"]);
+                server.command::<Value>(&["EVAL", OTHER_LIBRARY_RELEASE, "1", "a", "theirs"]);
             }
         }
         let lock = waiting.await.unwrap().unwrap();
@@ -284,10 +285,12 @@ async fn a_lock_is_had_as_soon_as_another_library_releases_it_or_its_holder_is_d
     }
 }
 
-/// The user that can lock may not watch.
+/// The Redis user has the permissions to acquire locks, but not the permission for `CLIENT TRACKING`.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_permission_to_watch_the_delay_serves(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn waiter_falls_back_to_retry_delays_without_tracking_permission(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+) {
     let servers = Server::start_some(3);
     let rights = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+ping"];
     for server in &servers {
@@ -307,15 +310,15 @@ async fn without_the_permission_to_watch_the_delay_serves(#[values(RedisRs, Fred
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_master_that_a_sentinel_names_is_watched() {
-    let group = sentinel::Watched::start(&[]);
+async fn watch_works_on_a_master_found_through_sentinel() {
+    let group = sentinel::SentinelGroup::start(&[]);
     let node = RedisBackend::open_sentinel(
         [group.sentinel.url()],
         sentinel::MASTER,
         SentinelNodeConnectionInfo::default(),
     );
     let node: Arc<dyn LockBackend> = Arc::new(node.unwrap());
-    let watching = begun(&node, &group.servers[0]).await;
+    let watching = watch_held_key(&node, &group.servers[0]).await;
     group.servers[0].command::<()>(&["DEL", "a"]);
     assert_eq!(watching.await.unwrap(), Ok(()));
 }

@@ -1,16 +1,19 @@
-//! The assumptions of the algorithm, each shown by what happens without it.
+//! Shows why the algorithm needs each of its assumptions about servers, clocks and randomness. Most tests
+//! violate one assumption on purpose, and assert that two clients then hold the same lock. These tests
+//! document the limits of the algorithm, so the lack of mutual exclusion is the expected result.
 
 use redlock_core::{Error, MemoryBackend, Redlock};
 use redlock_tests::harness::{Harness, s};
 
-/// A majority that keeps everything is not enough: any two quorums have to share a node that remembers.
+/// Mutual exclusion relies on two quorums sharing a node that still has the first holder's key. If the only
+/// shared node loses that key, a second client can acquire the lock, even though a majority lost no data.
 #[test]
-fn one_node_of_a_quorum_that_loses_its_keys_before_the_ttl_is_enough_for_two_holders() {
+fn one_node_losing_its_keys_early_can_break_mutual_exclusion() {
     Harness::new(3).test(async |harness| {
         harness.nodes[2].shut_down();
         let first = harness.redlock().lock("x", s(30)).await.unwrap();
         harness.nodes[2].start();
-        // Nodes 0 and 2, a majority, keep all that they have ever written.
+        // Only node 1 loses data. Node 2 never had the key, so nodes 1 and 2 can grant the lock again.
         harness.nodes[1].clear();
         let second = harness.redlock().try_lock("x", s(30)).await.unwrap();
         assert!(first.is_valid() && second.is_valid());
@@ -18,7 +21,7 @@ fn one_node_of_a_quorum_that_loses_its_keys_before_the_ttl_is_enough_for_two_hol
 }
 
 #[test]
-fn a_node_that_stays_down_until_its_lost_keys_would_have_expired_does_no_harm() {
+fn data_loss_is_safe_if_the_node_stays_down_for_a_ttl() {
     Harness::new(3).test(async |harness| {
         harness.nodes[2].shut_down();
         let first = harness.redlock().lock("x", s(30)).await.unwrap();
@@ -33,9 +36,10 @@ fn a_node_that_stays_down_until_its_lost_keys_would_have_expired_does_no_harm() 
     });
 }
 
-/// The host of a virtual machine may pause it, and no clock in the machine counts that time.
+/// When a host pauses a virtual machine, the clocks inside the machine stop too. The client therefore cannot
+/// tell that its lock has expired until it contacts the nodes.
 #[test]
-fn a_lock_of_a_machine_that_stood_still_looks_valid_until_the_nodes_are_asked() {
+fn frozen_client_sees_its_expired_lock_as_valid_until_it_extends() {
     Harness::new(3).test(async |harness| {
         let machine = harness.sim.process(0);
         let nodes = harness.nodes.clone();
@@ -53,9 +57,10 @@ fn a_lock_of_a_machine_that_stood_still_looks_valid_until_the_nodes_are_asked() 
     });
 }
 
-/// As clones of a virtual machine would, if tokens were made of random bytes alone.
+/// Clients with the same random bytes generate the same lock token, so the nodes cannot tell them apart.
+/// Clones of a virtual machine would have this problem if lock tokens consisted only of random bytes.
 #[test]
-fn two_clients_with_the_same_random_bytes_hold_one_lock_together() {
+fn identical_random_bytes_break_mutual_exclusion() {
     Harness::new(3).test(async |harness| {
         let clone = || harness.builder().entropy(|bytes| bytes.fill(7)).build().unwrap();
         let first = clone().try_lock("x", s(10)).await.unwrap();
@@ -64,9 +69,10 @@ fn two_clients_with_the_same_random_bytes_hold_one_lock_together() {
     });
 }
 
-/// chrony does so unless it is configured: it corrects a clock by up to a twelfth of its rate.
+/// By default, the NTP daemon chrony may speed up a clock by 8.3% to correct it. A node with such a clock
+/// expires keys while the holder still considers the lock valid, unless `drift_factor` covers the difference.
 #[test]
-fn a_clock_that_is_corrected_faster_than_the_drift_factor_lets_keys_expire_early() {
+fn clock_drift_above_the_drift_factor_breaks_mutual_exclusion() {
     let harness = Harness::new(0);
     let nodes: Vec<_> = (0..3).map(|_| MemoryBackend::new(harness.sim.process(83_333))).collect();
     let outlives_its_keys = |drift_factor: f64| {

@@ -1,4 +1,6 @@
-//! What a call leaves behind when it returns, and what bounds it.
+//! Tests the bounds on what a call does: which keys it leaves behind, how long it waits, and how many
+//! requests it sends. The tests slow down or pause in-memory nodes, and then check the keys, the simulated
+//! time or the number of requests that each node has received.
 
 use std::future::IntoFuture as _;
 
@@ -7,7 +9,7 @@ use redlock_core::Error;
 use redlock_tests::harness::{Harness, ms, s};
 
 #[test]
-fn keys_of_a_failed_acquire_are_gone_from_reachable_nodes_when_it_returns() {
+fn failed_acquire_removes_its_keys_from_reachable_nodes_before_returning() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].delay_requests(ms(20));
         for node in &harness.nodes[1..] {
@@ -21,7 +23,7 @@ fn keys_of_a_failed_acquire_are_gone_from_reachable_nodes_when_it_returns() {
 }
 
 #[test]
-fn a_node_timeout_ends_with_the_validity_that_a_lock_could_have() {
+fn node_timeout_is_capped_at_the_lock_validity() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.stop());
         let redlock = harness.builder().node_timeout(s(60)).build().unwrap();
@@ -32,7 +34,7 @@ fn a_node_timeout_ends_with_the_validity_that_a_lock_could_have() {
 }
 
 #[test]
-fn a_lock_that_was_extended_is_kept_alive_at_the_rate_of_its_new_ttl() {
+fn keep_alive_interval_follows_the_ttl_of_the_last_extension() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(6)).await.unwrap();
         lock.extend(s(60)).await.unwrap();
@@ -45,7 +47,7 @@ fn a_lock_that_was_extended_is_kept_alive_at_the_rate_of_its_new_ttl() {
 }
 
 #[test]
-fn a_node_that_is_far_behind_a_quorum_is_not_asked_until_it_catches_up() {
+fn node_with_a_large_backlog_is_skipped_until_it_catches_up() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let cycle = async || redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap();
@@ -56,7 +58,8 @@ fn a_node_that_is_far_behind_a_quorum_is_not_asked_until_it_catches_up() {
         for _ in 0..2_000 {
             cycle().await;
         }
-        // Once more than that, as it may work again.
+        // The client skips the paused node once that node has 1,024 more requests in flight than the other
+        // nodes. The range allows for a few extra requests, which probe whether the node has recovered.
         let sent = harness.requests();
         assert!(sent[0] == 4_004 && (1_028..1_040).contains(&sent[2]), "{sent:?}");
 
@@ -70,7 +73,7 @@ fn a_node_that_is_far_behind_a_quorum_is_not_asked_until_it_catches_up() {
 }
 
 #[test]
-fn nodes_that_a_quorum_needs_are_asked_however_many_requests_wait_there() {
+fn nodes_needed_for_a_quorum_are_never_skipped_despite_a_backlog() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         harness.nodes[1..].iter().for_each(|node| node.stop());

@@ -1,4 +1,7 @@
-//! Pending releases: the node was down or silent, or its reply left the outcome unknown.
+//! Tests the background retries that remove a lock's keys after a release has failed. A release stays
+//! *pending* on a node if the node was unreachable, or if its reply does not prove that the keys are gone.
+//! The tests inject such failures, let simulated time pass, and check that the keys disappear and that the
+//! retries stop.
 
 use std::{
     fmt, mem,
@@ -12,14 +15,14 @@ use std::{
 use futures_util::FutureExt as _;
 use redlock_core::{BackendErrorKind, BoxFuture, MemoryBackend, Redlock, Runtime, UnlockOutcome};
 use redlock_tests::{
-    harness::{Between, Harness, ms, s},
+    harness::{Harness, Interceptor, ms, s},
     sim_runtime::SimRuntime,
 };
 
 use crate::sim::odd_nodes::Stubborn;
 
 #[test]
-fn a_node_that_fails_a_release_is_retried_until_it_works() {
+fn failed_release_is_retried_until_it_succeeds() {
     for kind in [BackendErrorKind::Indeterminate, BackendErrorKind::Transient] {
         Harness::new(3).test(async |harness| {
             let lock = harness.redlock().lock("x", s(30)).await.unwrap();
@@ -29,29 +32,33 @@ fn a_node_that_fails_a_release_is_retried_until_it_works() {
             harness.sleep(10_000).await;
             harness.assert_free("x");
             assert_eq!(harness.nodes[1].requests(), 1 + 3 + 1);
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn a_node_that_rejects_a_release_is_retried_slowly_until_it_is_repaired() {
+fn rejected_release_is_retried_slowly_until_it_succeeds() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(30)).await.unwrap();
         harness.nodes[1].fail_next(8, BackendErrorKind::Rejected);
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         harness.sleep(7_900).await;
         assert!(harness.nodes[1].get("x").is_some());
-        assert!(harness.nodes[1].requests() <= 2 + 7, "{}: about one a second", harness.nodes[1].requests());
+        assert!(
+            harness.nodes[1].requests() <= 2 + 7,
+            "{} requests, but expected about one per second",
+            harness.nodes[1].requests()
+        );
         harness.sleep(3_000).await;
         harness.assert_free("x");
         assert_eq!(harness.nodes[1].requests(), 1 + 8 + 1);
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_node_that_rejects_a_pending_release_is_left_alone_when_the_keys_have_expired() {
+fn rejected_release_is_abandoned_once_the_keys_have_expired() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes[1].fail_next(1, BackendErrorKind::Indeterminate);
@@ -59,47 +66,49 @@ fn a_node_that_rejects_a_pending_release_is_left_alone_when_the_keys_have_expire
         harness.nodes[1].fail_next(100, BackendErrorKind::Rejected);
         harness.sleep(30_000).await;
         assert!((8..=13).contains(&harness.nodes[1].requests()), "{}", harness.nodes[1].requests());
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_node_that_stays_down_is_retried_less_and_less_often() {
+fn release_retries_back_off_while_a_node_is_down() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(2)).await.unwrap();
         harness.nodes[1].shut_down();
         lock.unlock().await.unwrap();
         harness.sleep(10_000).await;
-        // After 100 ms, then after another 100, 200, 400 and 800.
+        // The node receives the acquire, the release and five retries. The delays before the retries are 100,
+        // 100, 200, 400 and 800 ms.
         assert_eq!(harness.nodes[1].requests(), 2 + 5);
     });
 }
 
 #[test]
-fn releases_that_time_out_are_given_up_after_a_ttl() {
+fn releases_that_time_out_are_abandoned_after_one_ttl() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(20)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.delay_replies(s(60)));
         lock.unlock().await.unwrap_err();
         harness.sleep(30_000).await;
-        // At most one a second, after the first few.
+        // After the first few retries, each node receives at most one retry per second.
         assert!(harness.requests().iter().all(|requests| *requests < 1 + 25), "{:?}", harness.requests());
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
-/// The node runs the release before its acquire, although it was sent after it, and replies to it later.
+/// The acquire is delayed on its way to node 0, so the node runs the release first and then stores the key.
+/// The client must send the release again, regardless of which of the two replies arrives first.
 #[test]
-fn a_release_that_overtook_its_acquire_is_retried_whichever_reply_comes_first() {
-    for answer_delay in [ms(0), ms(50)] {
+fn release_that_overtakes_its_acquire_is_retried() {
+    for release_reply_delay in [ms(0), ms(50)] {
         Harness::new(3).test(async |harness| {
             harness.nodes[1..].iter().for_each(|node| node.set("x", "other", s(1)));
             let redlock = harness.redlock_over(|node| {
                 let (runtime, is_free) = (harness.runtime.clone(), node.get("x").is_none());
-                Between::new(node, move |verb, request| match verb {
+                Interceptor::new(node, move |verb, request| match verb {
                     "acquire" if is_free => runtime.sleep(ms(10)).then(|()| request).boxed(),
                     "release" => {
-                        let answered = runtime.sleep(answer_delay);
+                        let answered = runtime.sleep(release_reply_delay);
                         request.then(|reply| answered.map(|()| reply)).boxed()
                     }
                     _ => request,
@@ -107,58 +116,60 @@ fn a_release_that_overtook_its_acquire_is_retried_whichever_reply_comes_first() 
             });
             redlock.try_lock("x", s(60)).await.unwrap_err();
             harness.sleep(20).await;
-            assert!(harness.nodes[0].get("x").is_some(), "the acquire came after its release");
+            assert!(harness.nodes[0].get("x").is_some(), "the acquire must run after the release");
             harness.sleep(5_000).await;
             harness.assert_free("x");
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
-/// A server that is stopped for longer than the TTL, with acquires in its buffers that take effect at last,
-/// after the releases of the next connection.
+/// The servers are paused for longer than the TTL, with an acquire waiting in their input buffers. When they
+/// resume, they run that acquire and store a key with a full TTL. The client must still be retrying the
+/// release by then, or the key would block other clients.
 #[test]
-fn an_acquire_that_comes_out_of_a_stopped_server_after_its_ttl_is_removed() {
+fn key_written_late_by_a_resumed_server_is_removed() {
     for outage in [s(10), s(30)] {
         Harness::new(3).test(async |harness| {
             let end = harness.now() + outage;
             let redlock = harness.redlock_over(|node| {
                 let runtime = harness.runtime.clone();
-                // Until the server goes on, releases are lost: they take longer than anybody waits.
+                // Releases sent during the outage are in effect lost, because they time out long before they
+                // arrive.
                 let delay =
                     move |verb: &str| if verb == "release" && runtime.now() < end { s(60) } else { ms(0) };
-                harness.detour(node, delay)
+                harness.with_request_delay(node, delay)
             });
             harness.nodes.iter().for_each(MemoryBackend::stop);
             redlock.try_lock("x", s(4)).await.unwrap_err();
             harness.runtime.sleep(end - harness.now()).await;
             harness.nodes.iter().for_each(MemoryBackend::resume);
-            assert!(harness.nodes[0].get("x").is_some(), "it has come out");
+            assert!(harness.nodes[0].get("x").is_some(), "the resumed node must run the buffered acquire");
             harness.sleep(1_500).await;
             harness.assert_free("x");
             harness.sleep(10_000).await;
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn a_node_that_never_comes_back_is_not_retried_forever() {
+fn release_retries_stop_if_a_node_never_recovers() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         harness.nodes[0].shut_down();
         redlock.lock("x", s(4)).await.unwrap().unlock().await.unwrap();
         harness.sleep(60_000).await;
-        let asked = harness.nodes[0].requests();
-        assert!(asked < 60, "{asked}: at most one a second");
+        let requests = harness.nodes[0].requests();
+        assert!(requests < 60, "{requests} requests, but expected at most one per second");
         harness.sleep(60_000).await;
-        assert_eq!(harness.nodes[0].requests(), asked);
-        harness.assert_at_rest();
+        assert_eq!(harness.nodes[0].requests(), requests);
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_pending_release_with_a_long_ttl_does_not_keep_a_short_one_waiting() {
+fn pending_release_with_a_long_ttl_does_not_delay_other_releases() {
     Harness::new(3).test(async |harness| {
         let long = harness.redlock().lock("long", s(3_600)).await.unwrap();
         let short = harness.redlock().lock("short", s(30)).await.unwrap();
@@ -168,12 +179,12 @@ fn a_pending_release_with_a_long_ttl_does_not_keep_a_short_one_waiting() {
         harness.sleep(5_000).await;
         harness.assert_free("short");
         harness.assert_free("long");
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn the_pending_releases_of_an_extended_lock_are_kept_as_long_as_the_extended_keys_live() {
+fn release_of_an_extended_lock_is_retried_beyond_the_original_ttl() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(1)).await.unwrap();
         lock.extend(s(60)).await.unwrap();
@@ -183,12 +194,12 @@ fn the_pending_releases_of_an_extended_lock_are_kept_as_long_as_the_extended_key
         harness.nodes[0].start();
         harness.sleep(2_000).await;
         harness.assert_free("x");
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_pending_release_that_always_fails_does_not_keep_the_others_waiting() {
+fn release_that_always_fails_does_not_block_other_releases() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock_over(Stubborn);
         let [bad, good] =
@@ -202,38 +213,44 @@ fn a_pending_release_that_always_fails_does_not_keep_the_others_waiting() {
     });
 }
 
+/// The background task that should retry the first release never runs. The second failed release must start a
+/// new task, which retries both releases.
 #[test]
-fn pending_releases_of_a_dropped_or_stalled_task_are_taken_over_by_the_next() {
-    for stands_still in [false, true] {
+fn new_cleanup_task_takes_over_from_a_dropped_or_stalled_task() {
+    for is_stalled in [false, true] {
         Harness::new(3).test(async |harness| {
-            let idle = Idle { runtime: harness.runtime.clone(), idle: Arc::default(), shelf: Arc::default() };
-            let redlock = Redlock::builder(idle.clone()).nodes(harness.nodes.clone()).build().unwrap();
+            let runtime = Idle {
+                runtime: harness.runtime.clone(),
+                is_idle: Arc::default(),
+                unstarted_tasks: Arc::default(),
+            };
+            let redlock = Redlock::builder(runtime.clone()).nodes(harness.nodes.clone()).build().unwrap();
             let [first, second] =
                 [redlock.lock("a", s(60)).await.unwrap(), redlock.lock("b", s(60)).await.unwrap()];
             harness.nodes[0].fail_next(2, BackendErrorKind::Indeterminate);
-            idle.idle.store(true, Ordering::Relaxed);
+            runtime.is_idle.store(true, Ordering::Relaxed);
             first.unlock().await.unwrap();
-            idle.idle.store(false, Ordering::Relaxed);
-            let mut shelf = mem::take(&mut *idle.shelf.lock().unwrap());
-            if stands_still {
+            runtime.is_idle.store(false, Ordering::Relaxed);
+            let mut unstarted_tasks = mem::take(&mut *runtime.unstarted_tasks.lock().unwrap());
+            if is_stalled {
                 harness.sleep(10_000).await;
             } else {
-                shelf.clear();
+                unstarted_tasks.clear();
             }
             second.unlock().await.unwrap();
             harness.sleep(5_000).await;
             harness.assert_free("a");
             harness.assert_free("b");
             let requests = harness.requests();
-            shelf.into_iter().for_each(|task| harness.runtime.spawn(task));
+            unstarted_tasks.into_iter().for_each(|task| harness.runtime.spawn(task));
             harness.sleep(5_000).await;
-            assert_eq!(harness.requests(), requests, "what goes on finds nothing to do");
+            assert_eq!(harness.requests(), requests, "a stalled task must send nothing when it resumes");
         });
     }
 }
 
 #[test]
-fn pending_releases_that_expire_one_after_the_other_do_not_keep_a_later_one_waiting() {
+fn backlog_of_expiring_releases_does_not_delay_a_newer_release() {
     for offset in (0..1_000).step_by(100) {
         Harness::new(3).test(async |harness| {
             let redlock = harness.redlock();
@@ -246,19 +263,20 @@ fn pending_releases_that_expire_one_after_the_other_do_not_keep_a_later_one_wait
             harness.sleep(offset).await;
             long.unlock().await.unwrap();
             harness.nodes[1].start();
-            // The pause after the last failure.
+            // Wait out the retry delay that follows the last failure, which is about one second.
             harness.sleep(1_100).await;
             harness.assert_free("long");
         });
     }
 }
 
-/// A runtime that may not run the tasks spawned on it, like one that nobody drives.
+/// A runtime that can withhold spawned tasks, to imitate an executor that no thread is driving. While
+/// `is_idle` is set, `spawn` stores each task in `unstarted_tasks` instead of running it.
 #[derive(Clone)]
 struct Idle {
     runtime: SimRuntime,
-    idle: Arc<AtomicBool>,
-    shelf: Arc<Mutex<Vec<BoxFuture<()>>>>,
+    is_idle: Arc<AtomicBool>,
+    unstarted_tasks: Arc<Mutex<Vec<BoxFuture<()>>>>,
 }
 
 impl Runtime for Idle {
@@ -275,8 +293,8 @@ impl Runtime for Idle {
     }
 
     fn spawn(&self, task: BoxFuture<()>) {
-        if self.idle.load(Ordering::Relaxed) {
-            self.shelf.lock().unwrap().push(task);
+        if self.is_idle.load(Ordering::Relaxed) {
+            self.unstarted_tasks.lock().unwrap().push(task);
         } else {
             self.runtime.spawn(task);
         }
@@ -289,8 +307,11 @@ impl fmt::Debug for Idle {
     }
 }
 
+/// Node 2 is missing one of the lock's keys, so two extensions each try to restore the keys there. The second
+/// restore is refused, because another client has taken "z". The node still has "x", so the client must retry
+/// the failed release.
 #[test]
-fn keys_rewritten_by_overlapping_extensions_are_removed() {
+fn keys_restored_by_overlapping_extensions_are_released() {
     for gap in [1, 50] {
         Harness::new(3).test(async |harness| {
             let mut lock = harness.redlock().lock(["x", "z"], s(30)).await.unwrap();

@@ -1,4 +1,5 @@
-//! What an error reveals, and what it does not.
+//! Tests the contents of errors. An error must report how many attempts the call made. It must never show a
+//! whole lock token, because any reader of the logs could use that token to release the lock.
 
 use std::io;
 
@@ -6,18 +7,19 @@ use redlock_core::{
     Acquire, AcquireReply, BackendError, BackendErrorKind, Error, Extend, LockBackend, LockParts,
     MemoryBackend, Release, ReleaseReply, Replace, Token, async_trait,
 };
-use redlock_tests::harness::{Harness, answers, attempts, ms, s};
+use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s};
 
-/// A node that repeats the request in each of its errors, as some proxies do.
+/// A node that fails every request and quotes the request, including its lock tokens, as some proxies do. The
+/// variant selects where the quoted text appears.
 #[derive(Debug)]
 enum Echo {
-    /// In its message.
+    /// The error's message quotes the request.
     Message,
-    /// In the error that caused its own.
+    /// The error's source quotes the request.
     Source,
-    /// In a panic.
+    /// The node panics, and the panic message quotes the request.
     Panic,
-    /// In a message that ends in the middle of the token.
+    /// The error's message quotes the request, but is truncated in the middle of the lock token.
     Cut,
 }
 
@@ -54,56 +56,61 @@ impl LockBackend for Echo {
     }
 }
 
-/// The longest run of hex digits in any printed form of an error.
-fn longest_run(error: &Error) -> usize {
+/// Returns the length of the longest run of hex digits in the error's `Display` and `Debug` output. A long
+/// run means that a lock token has leaked.
+fn longest_hex_run(error: &Error) -> usize {
     let shown = format!("{error} {error:?} {error:#?}");
     shown.split(|digit: char| !digit.is_ascii_hexdigit()).map(str::len).max().unwrap()
 }
 
 #[test]
-fn a_token_that_a_node_repeats_is_cut_to_its_first_digits() {
+fn lock_token_echoed_by_a_node_is_truncated_in_errors() {
     for echo in [|| Echo::Message, || Echo::Source, || Echo::Panic, || Echo::Cut] {
         Harness::new(1).test(async |harness| {
             let redlock = harness.redlock_over(|_| echo());
             let error = redlock.try_lock("x", s(10)).await.unwrap_err();
-            assert!(longest_run(&error) <= Token::PREFIX_LEN + 1, "{:?}: {error:?}", echo());
+            assert!(longest_hex_run(&error) <= Token::PREFIX_LEN + 1, "{:?}: {error:?}", echo());
             let token: Token = "00112233445566778899aabbccddeeff".parse().unwrap();
             let error = redlock.from_parts(&LockParts::new("x", token, s(10))).await.unwrap_err();
-            assert!(longest_run(&error) <= Token::PREFIX_LEN + 1, "{:?}: {error:?}", echo());
+            assert!(longest_hex_run(&error) <= Token::PREFIX_LEN + 1, "{:?}: {error:?}", echo());
             assert!(error.to_string().contains("00112233…"), "{error}");
         });
     }
 }
 
 #[test]
-fn a_report_counts_the_rounds_of_the_call_that_failed() {
+fn error_reports_the_number_of_attempts_of_the_failed_call() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let mut lock = redlock.lock("x", s(10)).await.unwrap();
         let contended = harness.redlock().lock("x", s(10)).retry_count(2).await.unwrap_err();
-        assert_eq!(attempts(&contended), 3, "a lock, with its retries");
+        assert_eq!(attempts(&contended), 3, "`lock` makes one attempt and two retries");
         let queued = redlock.lock("x", s(10)).retry_count(2).await.unwrap_err();
-        assert_eq!(attempts(&queued), 1, "a lock that its own process holds: it asks at the end");
+        assert_eq!(attempts(&queued), 1, "a call that waits in the local queue makes only one final attempt");
         let holder = format!("another call of this `Redlock`, {}", lock.token().prefix());
         let text = format!("\"x\" is held by {holder} (1 attempt");
         assert!(queued.to_string().starts_with(&text), "{queued}");
 
         harness.nodes.iter().for_each(MemoryBackend::shut_down);
         assert_eq!(attempts(&lock.extend(s(10)).await.unwrap_err()), 1, "an extension");
-        assert_eq!(attempts(&redlock.try_lock("y", s(10)).await.unwrap_err()), 1, "a single attempt");
+        assert_eq!(attempts(&redlock.try_lock("y", s(10)).await.unwrap_err()), 1, "`try_lock`");
         let parts = LockParts::new("x", lock.token().clone(), s(10));
-        assert_eq!(attempts(&redlock.from_parts(&parts).await.unwrap_err()), 1, "a hand-over");
+        assert_eq!(
+            attempts(&redlock.from_parts(&parts).await.unwrap_err()),
+            1,
+            "a transfer with `from_parts`"
+        );
         assert_eq!(attempts(&lock.unlock().await.unwrap_err()), 1, "an unlock");
 
         harness.nodes.iter().for_each(MemoryBackend::start);
         let mut lock = redlock.lock("z", s(1)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(2_000)));
-        assert_eq!(attempts(&lock.extend(s(1)).await.unwrap_err()), 1, "an extension that came too late");
+        assert_eq!(attempts(&lock.extend(s(1)).await.unwrap_err()), 1, "an extension that timed out");
         harness.sleep(1_000).await;
-        let lapsed = lock.extend(s(1)).await.unwrap_err();
-        assert!(matches!(lapsed, Error::Lost(_)), "{lapsed}");
+        let expired = lock.extend(s(1)).await.unwrap_err();
+        assert!(matches!(expired, Error::Lost(_)), "{expired}");
         assert_eq!(
-            (attempts(&lapsed), answers(&lapsed).as_str()),
+            (attempts(&expired), outcome_codes(&expired).as_str()),
             (1, "xxx"),
             "the error repeats the last failed extension"
         );

@@ -1,10 +1,12 @@
-//! Extending a lock, losing it, and handing it over.
+//! Tests `Lock::extend`, and how a holder finds out that its lock is lost. An extension succeeds only if a
+//! quorum confirms it before the current validity ends. It also restores the keys on nodes that are missing
+//! them. A few tests cover transfers with `into_parts` and `from_parts`, which renew the keys too.
 
 use redlock_core::{BackendErrorKind, Error, Lock, LockBackend, UnlockOutcome};
-use redlock_tests::harness::{Harness, answers, ms, s};
+use redlock_tests::harness::{Harness, ms, outcome_codes, s};
 
 #[test]
-fn an_extension_counts_from_its_own_start() {
+fn extended_validity_is_measured_from_the_start_of_the_extension() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.sleep(5_000).await;
@@ -16,7 +18,7 @@ fn an_extension_counts_from_its_own_start() {
 }
 
 #[test]
-fn an_extension_never_makes_a_lock_shorter() {
+fn extension_never_shortens_a_lock() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(60)).await.unwrap();
         let before = lock.remaining();
@@ -28,53 +30,55 @@ fn an_extension_never_makes_a_lock_shorter() {
     });
 }
 
+/// The key on the remaining node stays there until the holder calls `unlock`.
 #[test]
-fn an_extension_without_a_majority_of_keys_reports_the_loss_and_leaves_the_rest_to_the_unlock() {
+fn extension_reports_the_lock_lost_when_a_majority_lacks_the_key() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes[0].remove("x");
         harness.nodes[1].remove("x");
         let error = lock.extend(s(10)).await.unwrap_err();
         assert!(matches!(error, Error::Lost(_)), "{error}");
-        assert!(answers(&error).starts_with("rr"), "{error}");
+        assert!(outcome_codes(&error).starts_with("rr"), "{error}");
         assert!(!lock.is_valid());
         assert_eq!(lock.remaining(), ms(0));
         harness.sleep(100).await;
         assert_eq!(harness.values("x"), [None, None, Some(lock.token().as_str().to_owned())]);
-        assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))), "a loss is final");
+        assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))), "a lost lock must stay lost");
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld);
         harness.assert_free("x");
     });
 }
 
 #[test]
-fn a_lapsed_lock_is_never_revived_although_its_keys_are_still_there() {
+fn expired_lock_cannot_be_extended_even_if_its_keys_remain() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
-        // Past the validity, which is 9,898 ms, but before the keys expire.
+        // The validity ends after 9,898 ms, but the keys live for the full 10 s.
         harness.sleep(9_898).await;
         assert!(harness.nodes[0].get("x").is_some());
         let requests = harness.requests();
         let error = lock.extend(s(10)).await.unwrap_err();
         assert!(matches!(error, Error::Lost(_)), "{error}");
         assert_eq!(error.to_string(), "the lock on \"x\" is lost: it expired before it was extended");
-        assert_eq!(harness.requests(), requests, "no request is necessary");
+        assert_eq!(harness.requests(), requests, "extending an expired lock must send no request");
     });
 }
 
 #[test]
-fn an_extension_that_is_confirmed_after_the_old_deadline_is_lost() {
-    // Confirmed 1 ms before the old deadline, at it, and after it.
-    for (delay, wins) in [(97, true), (98, false), (99, false), (400, false)] {
+fn lock_is_lost_if_the_extension_is_confirmed_too_late() {
+    // The extension starts with 98 ms of validity left. The replies arrive just before that deadline, exactly
+    // at the deadline, or later.
+    for (delay, succeeds) in [(97, true), (98, false), (99, false), (400, false)] {
         Harness::new(3).test(async |harness| {
             let redlock = harness.builder().node_timeout(s(5)).build().unwrap();
             let mut lock = redlock.lock("x", s(10)).await.unwrap();
             harness.sleep(9_800).await;
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(delay)));
             let (extended, took) = harness.timed(lock.extend(s(10))).await;
-            assert_eq!(extended.is_ok(), wins, "{delay}: {extended:?}");
-            assert_eq!(lock.is_valid(), wins, "{delay}");
-            assert!(took <= ms(98), "{delay}: noticed {took:?} later, the deadline is local");
+            assert_eq!(extended.is_ok(), succeeds, "{delay}: {extended:?}");
+            assert_eq!(lock.is_valid(), succeeds, "{delay}");
+            assert!(took <= ms(98), "{delay}: the call must end at the deadline, but took {took:?}");
             if let Err(error) = extended {
                 assert!(matches!(error, Error::Lost(_)), "{error}");
             }
@@ -83,7 +87,7 @@ fn an_extension_that_is_confirmed_after_the_old_deadline_is_lost() {
 }
 
 #[test]
-fn an_extension_that_fails_keeps_the_old_validity_and_can_be_retried() {
+fn failed_extension_keeps_the_old_validity_and_can_be_retried() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         let before = lock.remaining();
@@ -96,8 +100,8 @@ fn an_extension_that_fails_keeps_the_old_validity_and_can_be_retried() {
             assert_eq!(matches!(error, Error::NoQuorum(_)), !rejected, "{error}");
             assert_eq!(lock.remaining(), before);
         }
-        // An inconclusive round: one node confirms, one has lost the key, one is silent. Neither extended nor
-        // lost.
+        // One node confirms, one has lost the key, and one fails with an unknown outcome. Without a majority
+        // either way, the lock is neither extended nor lost.
         harness.nodes[1].remove("x");
         harness.nodes[2].fail_next(1, BackendErrorKind::Indeterminate);
         let error = lock.extend(s(30)).await.unwrap_err();
@@ -109,8 +113,8 @@ fn an_extension_that_fails_keeps_the_old_validity_and_can_be_retried() {
 }
 
 #[test]
-fn a_node_that_restarted_empty_holds_the_key_again_after_an_extension() {
-    // Its reply comes before the quorum is complete, or after.
+fn extension_restores_the_key_on_a_node_that_lost_its_data() {
+    // The node without the key replies either before or after the other nodes have formed a quorum.
     for slow in [ms(0), ms(20)] {
         Harness::new(3).test(async |harness| {
             let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
@@ -119,21 +123,21 @@ fn a_node_that_restarted_empty_holds_the_key_again_after_an_extension() {
             lock.extend(s(10)).await.unwrap();
             harness.sleep(50).await;
             assert_eq!(harness.nodes[0].get("x").as_deref(), Some(lock.token().as_str()), "{slow:?}");
-            // Its vote counts from the next extension.
+            // With node 1 down, the next extension succeeds only if the restored key counts as a vote.
             harness.nodes[1].shut_down();
             lock.extend(s(10)).await.unwrap();
             harness.nodes[1].start();
             lock.unlock().await.unwrap();
             harness.sleep(2_000).await;
             harness.assert_free("x");
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
-/// As when several clients try at once: the last node refuses the winner, and is free soon after. The first
-/// one goes down.
-async fn lock_on_the_second_node_alone(harness: &Harness) -> Lock {
+/// Returns a lock on "x" whose only reachable key is on node 1. Node 2 refuses the acquire and becomes free
+/// soon afterwards, which is common when several clients compete. Node 0 grants the lock and then shuts down.
+async fn lock_with_one_reachable_key(harness: &Harness) -> Lock {
     harness.nodes[2].set("x", "other", s(1));
     let lock = harness.redlock().lock("x", s(10)).await.unwrap();
     harness.nodes[2].remove("x");
@@ -141,29 +145,32 @@ async fn lock_on_the_second_node_alone(harness: &Harness) -> Lock {
     lock
 }
 
+/// The first extension finds no quorum, but writes the key to the free node. That node then supplies the
+/// missing vote for the second extension.
 #[test]
-fn a_lock_of_a_bare_majority_outlives_one_of_its_nodes() {
+fn lock_held_on_a_bare_majority_survives_a_node_failure() {
     Harness::new(3).test(async |harness| {
-        let mut lock = lock_on_the_second_node_alone(harness).await;
+        let mut lock = lock_with_one_reachable_key(harness).await;
         let before = lock.remaining();
         let error = lock.extend(s(10)).await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");
-        assert_eq!(lock.remaining(), before, "only a majority that confirms it makes it longer");
+        assert_eq!(lock.remaining(), before, "the validity must not grow without a quorum");
         lock.extend(s(10)).await.unwrap();
         harness.nodes[0].start();
         lock.unlock().await.unwrap();
         harness.sleep(2_000).await;
         harness.assert_free("x");
 
-        let kept = lock_on_the_second_node_alone(harness).await.keep_alive();
+        let kept = lock_with_one_reachable_key(harness).await.keep_alive();
         harness.sleep(60_000).await;
         assert!(kept.is_valid());
     });
 }
 
-/// Somebody else may have had the lock meanwhile.
+/// Another client may have held the lock while the keys were missing. If failed extensions restored the keys
+/// one node at a time, the holder could regain a quorum without ever learning that it had lost the lock.
 #[test]
-fn a_lock_whose_keys_have_vanished_does_not_return_node_by_node() {
+fn failed_extensions_do_not_restore_keys_that_vanished() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.clear());
@@ -178,9 +185,9 @@ fn a_lock_whose_keys_have_vanished_does_not_return_node_by_node() {
 }
 
 #[test]
-fn a_node_gets_no_key_once_the_validity_has_ended() {
+fn extension_restores_no_key_after_the_validity_has_ended() {
     Harness::new(3).test(async |harness| {
-        let mut lock = lock_on_the_second_node_alone(harness).await;
+        let mut lock = lock_with_one_reachable_key(harness).await;
         harness.sleep(9_798).await;
         harness.nodes[2].delay_replies(lock.remaining());
         assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
@@ -190,12 +197,12 @@ fn a_node_gets_no_key_once_the_validity_has_ended() {
 }
 
 #[test]
-fn a_key_that_is_being_rewritten_does_not_outlive_the_lock() {
+fn key_restored_concurrently_with_unlock_is_released() {
     for delay in 0..30 {
         Harness::seeded(delay, 3).test(async |harness| {
             let redlock = harness.redlock_over(|node| {
                 let delay = if node.name().unwrap() == "node 0" { ms(delay) } else { ms(0) };
-                harness.detour(node, move |verb| if verb == "acquire" { delay } else { ms(2) })
+                harness.with_request_delay(node, move |verb| if verb == "acquire" { delay } else { ms(2) })
             });
             let mut lock = redlock.lock("x", s(60)).await.unwrap();
             harness.sleep(100).await;
@@ -204,13 +211,13 @@ fn a_key_that_is_being_rewritten_does_not_outlive_the_lock() {
             lock.unlock().await.unwrap();
             harness.sleep(10_000).await;
             harness.assert_free("x");
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn an_extension_does_not_displace_another_owner() {
+fn extension_does_not_overwrite_another_clients_key() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes[0].set("x", "other", s(60));
@@ -223,11 +230,11 @@ fn an_extension_does_not_displace_another_owner() {
 }
 
 #[test]
-fn a_client_that_was_stopped_past_its_validity_knows_that_it_has_lost() {
+fn client_suspended_past_the_validity_sees_its_locks_as_lost() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         let keep_alive = harness.redlock().lock("y", s(10)).await.unwrap().keep_alive();
-        // No timer fires and no task runs meanwhile, as on a suspended machine whose clock goes on.
+        // Imitate a suspended machine: the clock advances, but no timer fires and no task runs.
         harness.runtime.stall(s(11));
         assert!(!lock.is_valid());
         assert!(!keep_alive.is_valid());
@@ -238,7 +245,7 @@ fn a_client_that_was_stopped_past_its_validity_knows_that_it_has_lost() {
 }
 
 #[test]
-fn a_lock_that_is_handed_over_continues_with_its_new_owner() {
+fn serialized_lock_can_be_resumed_and_released_by_another_client() {
     Harness::new(3).test(async |harness| {
         let parts = harness.redlock().lock(["a", "b"], s(10)).await.unwrap().into_parts();
         harness.sleep(5_000).await;
@@ -253,8 +260,9 @@ fn a_lock_that_is_handed_over_continues_with_its_new_owner() {
     });
 }
 
+/// An outage does not use up the parts, so the same parts work once the nodes are back.
 #[test]
-fn parts_of_a_lock_that_is_gone_or_invalid_are_refused_and_not_lost() {
+fn from_parts_distinguishes_outages_from_expired_locks_and_invalid_parts() {
     Harness::new(3).test(async |harness| {
         let mut parts = harness.redlock().lock("a", s(10)).await.unwrap().into_parts();
         harness.nodes.iter().for_each(|node| node.shut_down());
@@ -273,12 +281,12 @@ fn parts_of_a_lock_that_is_gone_or_invalid_are_refused_and_not_lost() {
 }
 
 #[test]
-fn a_lease_of_a_lock_that_was_handed_over_or_forgotten_is_not_valid() {
+fn lease_becomes_invalid_when_its_lock_is_transferred_or_forgotten() {
     Harness::new(3).test(async |harness| {
         let guard = harness.redlock().lock("x", s(60)).await.unwrap().keep_alive();
         let lease = guard.lease();
         let parts = guard.stop().into_parts();
-        assert!(!lease.is_valid(), "it is the other process' now, and may be the next one's soon");
+        assert!(!lease.is_valid(), "the receiving process may release the lock at any time");
         lease.lost().await;
         harness.redlock().from_parts(&parts).await.unwrap().unlock().await.unwrap();
 
@@ -290,7 +298,7 @@ fn a_lease_of_a_lock_that_was_handed_over_or_forgotten_is_not_valid() {
 }
 
 #[test]
-fn a_key_is_not_rewritten_after_the_lock_was_handed_over() {
+fn extension_restores_no_key_after_the_lock_was_transferred() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(30)).await.unwrap();
         harness.sleep(1).await;
@@ -304,8 +312,10 @@ fn a_key_is_not_rewritten_after_the_lock_was_handed_over() {
     });
 }
 
+/// Node 0 refuses to restore the lock's keys, because another client has taken "b". The node still has "a",
+/// so the client must retry the failed release there.
 #[test]
-fn existing_keys_are_not_forgotten_when_rewriting_others_is_refused() {
+fn release_is_retried_on_a_node_that_refused_to_restore_keys() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock(["a", "b"], s(30)).await.unwrap();
         harness.nodes[0].set("b", "other", s(300));
@@ -319,8 +329,9 @@ fn existing_keys_are_not_forgotten_when_rewriting_others_is_refused() {
 }
 
 #[test]
-fn a_loss_is_distinguished_from_silence_whichever_node_replies_first() {
-    // One node is down. The others have both lost the key, and one of them replies later.
+fn lost_lock_is_detected_with_a_node_down_in_any_reply_order() {
+    // Node 0 is down, and the other two nodes have lost the key. Only the slow node's reply proves that the
+    // lock is lost, so the call must wait for that reply instead of reporting `NoQuorum`.
     for slow in 1..3 {
         Harness::new(3).test(async |harness| {
             let mut lock = harness.redlock().lock("x", s(30)).await.unwrap();
@@ -340,7 +351,7 @@ fn a_loss_is_distinguished_from_silence_whichever_node_replies_first() {
 }
 
 #[test]
-fn a_handover_that_finds_the_lock_lost_does_not_keep_the_rest_alive() {
+fn transfer_of_a_lost_lock_removes_the_remaining_keys() {
     Harness::new(3).test(async |harness| {
         let parts = harness.redlock().lock("x", s(30)).await.unwrap().into_parts();
         harness.nodes[1].clear();
@@ -351,9 +362,10 @@ fn a_handover_that_finds_the_lock_lost_does_not_keep_the_rest_alive() {
     });
 }
 
-/// The validity has to rest on keys that a quorum stores now: a rewritten key counts like the others.
+/// An extension with a short TTL keeps the lock's longer validity, so any key that it restores must last at
+/// least as long. Otherwise the restored keys would expire while the holder still relies on the lock.
 #[test]
-fn a_short_extension_requests_the_rest_of_a_longer_validity() {
+fn short_extension_restores_keys_for_the_whole_remaining_validity() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(100)).await.unwrap();
         for node in [1, 2, 0] {

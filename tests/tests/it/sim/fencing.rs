@@ -1,61 +1,73 @@
-//! Fencing tokens: the trips that they take, and that they are unique and in order.
+//! Tests that fencing tokens are unique and increasing, and how many round trips they take. Each node keeps a
+//! counter per resource and returns the counter's next value when it grants a lock. If a quorum returns the
+//! same value, that value is the fencing token. Otherwise the client *raises* the counters to the highest
+//! value in a second round trip. Most tests preset the counters to choose between the two cases, and many
+//! inject a fault between the round trips.
 
 use std::{num::NonZeroU64, time::Duration};
 
 use redlock_core::{Error, MemoryBackend, NodeOutcome, Redlock, Runtime};
-use redlock_tests::harness::{Harness, answers, ms, s};
+use redlock_tests::harness::{Harness, ms, outcome_codes, s};
 
-/// A number that no wall clock reaches.
+/// A counter value far ahead of any wall clock time in microseconds. Clients propose their wall clock time as
+/// the next counter value, so tests start from this base to keep the proposals from having any effect.
 pub(crate) const AHEAD: u64 = 1 << 52;
 
-pub(crate) fn number(number: u64) -> NonZeroU64 {
+pub(crate) fn non_zero(number: u64) -> NonZeroU64 {
     NonZeroU64::new(number).unwrap()
 }
 
+/// Returns a lock manager that requests a fencing token for every lock.
 pub(crate) fn fenced(harness: &Harness) -> Redlock {
     harness.builder().fenced().build().unwrap()
 }
 
-/// Nodes whose next grants of "x" count these numbers.
-pub(crate) fn counting(next: &[u64]) -> Harness {
+/// Returns a harness with one node per entry of `next`. Each node returns its entry as the counter value the
+/// next time it grants "x".
+pub(crate) fn with_next_counters(next: &[u64]) -> Harness {
     let harness = Harness::new(next.len());
     for (node, next) in harness.nodes.iter().zip(next) {
-        node.set_counter("x", number(next - 1));
+        node.set_counter("x", non_zero(next - 1));
     }
     harness
 }
 
+/// Returns the fencing counter of `resource` on each node.
 pub(crate) fn counters(harness: &Harness, resource: &str) -> Vec<Option<u64>> {
     harness.nodes.iter().map(|node| node.counter(resource).map(NonZeroU64::get)).collect()
 }
 
 #[test]
-fn nodes_that_agree_take_one_trip_and_the_token_is_the_wall_clock() {
+fn first_fencing_token_is_the_wall_clock_and_takes_one_round_trip() {
     Harness::new(3).test(async |harness| {
         let clock = u64::try_from(harness.runtime.unix_time().as_micros()).unwrap();
         let lock = fenced(harness).lock("x", s(10)).await.unwrap();
-        assert_eq!(lock.fence(), Some(number(clock)));
+        assert_eq!(lock.fence(), Some(non_zero(clock)));
         assert_eq!(lock.lease().fence(), lock.fence());
         assert!(lock.replies().iter().all(|reply| reply.fence == lock.fence()), "{:?}", lock.replies());
         assert_eq!(harness.requests(), [1, 1, 1]);
         let guard = lock.keep_alive();
-        assert_eq!(guard.fence(), Some(number(clock)));
+        assert_eq!(guard.fence(), Some(non_zero(clock)));
         guard.unlock().await.unwrap();
         harness.assert_free("x");
         assert_eq!(counters(harness, "x"), [Some(clock); 3], "counters outlive the keys");
 
         let next = fenced(harness).lock("x", s(10)).await.unwrap();
-        assert_eq!(next.fence(), Some(number(clock + 1)), "in the same microsecond");
+        assert_eq!(
+            next.fence(),
+            Some(non_zero(clock + 1)),
+            "the fencing token must increase even within one microsecond"
+        );
     });
 }
 
 #[test]
-fn locks_have_a_token_only_if_they_were_requested_with_one() {
+fn locks_have_a_fencing_token_only_on_request() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let first = redlock.lock("x", s(10)).fenced().await.unwrap();
         let fence = first.fence().unwrap();
-        assert!(redlock.try_lock("x", s(10)).await.is_err(), "a lock without a token does not get past it");
+        assert!(redlock.try_lock("x", s(10)).await.is_err(), "a fenced lock must exclude unfenced locks");
         first.unlock().await.unwrap();
         let without = redlock.lock("x", s(10)).await.unwrap();
         assert_eq!((without.fence(), without.lease().fence()), (None, None));
@@ -68,7 +80,7 @@ fn locks_have_a_token_only_if_they_were_requested_with_one() {
 }
 
 #[test]
-fn a_routine_sees_the_token_of_its_lock() {
+fn using_closure_sees_the_fencing_token() {
     Harness::new(3).test(async |harness| {
         let used = harness.redlock().using("x", s(10), |lease| async move { lease.fence() }).fenced();
         assert_eq!(used.await.unwrap(), harness.nodes[0].counter("x"));
@@ -76,10 +88,10 @@ fn a_routine_sees_the_token_of_its_lock() {
 }
 
 #[test]
-fn nodes_that_disagree_are_raised_to_the_highest_number_in_a_second_trip() {
-    counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
+fn differing_counters_are_raised_to_the_highest_in_a_second_round_trip() {
+    with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         let lock = fenced(harness).lock("x", s(10)).await.unwrap();
-        assert_eq!(lock.fence(), Some(number(AHEAD + 20)));
+        assert_eq!(lock.fence(), Some(non_zero(AHEAD + 20)));
         assert_eq!(lock.attempts(), 1);
         assert!(lock.replies().iter().all(|reply| reply.fence == lock.fence()), "{:?}", lock.replies());
         assert_eq!(harness.requests(), [2, 2, 2]);
@@ -87,25 +99,25 @@ fn nodes_that_disagree_are_raised_to_the_highest_number_in_a_second_trip() {
         drop(lock);
         harness.sleep(1).await;
         let next = fenced(harness).lock("x", s(10)).await.unwrap();
-        assert_eq!(next.fence(), Some(number(AHEAD + 21)));
-        assert_eq!(harness.requests(), [4, 4, 4], "they agree from then on");
+        assert_eq!(next.fence(), Some(non_zero(AHEAD + 21)));
+        assert_eq!(harness.requests(), [4, 4, 4], "the next lock must need no second round trip");
     });
 }
 
 #[test]
-fn a_majority_that_agrees_is_enough() {
-    counting(&[AHEAD + 10, AHEAD + 30, AHEAD + 10]).test(async |harness| {
+fn majority_of_equal_counters_needs_no_second_round_trip() {
+    with_next_counters(&[AHEAD + 10, AHEAD + 30, AHEAD + 10]).test(async |harness| {
         let lock = fenced(harness).lock("x", s(10)).await.unwrap();
-        assert_eq!((lock.fence(), harness.requests()), (Some(number(AHEAD + 10)), vec![1, 1, 1]));
-        let fences = [10, 30, 10].map(|next| Some(number(AHEAD + next)));
+        assert_eq!((lock.fence(), harness.requests()), (Some(non_zero(AHEAD + 10)), vec![1, 1, 1]));
+        let fences = [10, 30, 10].map(|next| Some(non_zero(AHEAD + next)));
         assert!(lock.replies().iter().map(|reply| reply.fence).eq(fences), "{:?}", lock.replies());
     });
 }
 
 #[test]
-fn a_quorum_that_agrees_or_was_raised_waits_for_no_other_node() {
+fn fenced_lock_does_not_wait_for_nodes_beyond_the_quorum() {
     for (next, trips) in [([10, 10, 10], 1), ([10, 20, 10], 2)] {
-        counting(&next.map(|next| AHEAD + next)).test(async |harness| {
+        with_next_counters(&next.map(|next| AHEAD + next)).test(async |harness| {
             harness.nodes[..2].iter().for_each(|node| node.delay_requests(ms(1)));
             harness.nodes[2].stop();
             let lock = fenced(harness).lock("x", s(10)).await.unwrap();
@@ -116,17 +128,18 @@ fn a_quorum_that_agrees_or_was_raised_waits_for_no_other_node() {
 }
 
 #[test]
-fn a_number_that_is_higher_than_the_one_raised_to_is_adopted() {
-    counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 30]).test(async |harness| {
+fn higher_counter_found_during_the_raise_becomes_the_fencing_token() {
+    with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 30]).test(async |harness| {
         let redlock = with_a_slow_node(harness);
-        // After the grants, before the raise: two nodes are left, of which one has not voted yet.
+        // Node 1 loses the key before the raise arrives. The quorum now needs the slow node 2, whose counter
+        // is higher than the value that the client is raising the counters to.
         let removing = async {
-            between_the_trips(harness).await;
+            sleep_until_raise_is_in_flight(harness).await;
             harness.nodes[1].remove("x");
         };
         let (lock, ()) = tokio::join!(redlock.lock("x", s(10)), removing);
         let lock = lock.unwrap();
-        assert_eq!(lock.fence(), Some(number(AHEAD + 30)));
+        assert_eq!(lock.fence(), Some(non_zero(AHEAD + 30)));
         assert_eq!(lock.attempts(), 1);
         assert_eq!(harness.requests(), [3, 3, 3]);
         assert_eq!(counters(harness, "x"), [AHEAD + 30, AHEAD + 20, AHEAD + 30].map(Some));
@@ -134,27 +147,28 @@ fn a_number_that_is_higher_than_the_one_raised_to_is_adopted() {
 }
 
 #[test]
-fn a_node_that_fails_between_the_trips_is_made_up_for_by_one_that_has_not_voted() {
-    counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
+fn slow_node_replaces_a_node_that_fails_before_the_raise() {
+    with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         let redlock = with_a_slow_node(harness);
         let failing = async {
-            between_the_trips(harness).await;
+            sleep_until_raise_is_in_flight(harness).await;
             harness.nodes[1].shut_down();
         };
         let (lock, ()) = tokio::join!(redlock.lock("x", s(10)), failing);
         let lock = lock.unwrap();
-        assert_eq!((lock.fence(), lock.attempts()), (Some(number(AHEAD + 20)), 1));
+        assert_eq!((lock.fence(), lock.attempts()), (Some(non_zero(AHEAD + 20)), 1));
         assert_eq!(counters(harness, "x"), [Some(AHEAD + 20); 3]);
         assert!(matches!(lock.replies()[1].outcome, NodeOutcome::Failed(_)), "{:?}", lock.replies());
         assert_eq!(lock.replies()[1].fence, None);
     });
 }
 
-/// Its counters may be of yesterday, although it has the key.
+/// A restarted node may have loaded outdated counters, even if it still has the lock's key. Without the
+/// restart guard, the node's vote counts anyway.
 #[test]
-fn a_node_that_restarts_between_its_grant_and_its_raise_has_a_vote_only_without_a_guard() {
+fn restart_guard_excludes_a_node_that_restarts_before_the_raise() {
     let outcome = |guarded: bool| {
-        let harness = counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]);
+        let harness = with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]);
         harness.nodes[0].delay_requests(ms(1));
         harness.nodes[1].delay_requests(ms(3));
         harness.nodes[2].shut_down();
@@ -162,7 +176,7 @@ fn a_node_that_restarts_between_its_grant_and_its_raise_has_a_vote_only_without_
             let builder = harness.builder().fenced();
             let builder = if guarded { builder.max_ttl(s(30)) } else { builder };
             let redlock = builder.build().unwrap();
-            // The first node has granted, and the second not yet.
+            // After 2 ms, node 0 has granted the lock, but node 1 has not received the request yet.
             let restarting = async {
                 harness.runtime.sleep(ms(2)).await;
                 harness.nodes[0].shut_down();
@@ -170,85 +184,95 @@ fn a_node_that_restarts_between_its_grant_and_its_raise_has_a_vote_only_without_
             };
             let (lock, ()) = tokio::join!(redlock.lock("x", s(10)).retry_count(0), restarting);
             let releases = u64::from(guarded);
-            assert_eq!(harness.requests()[..2], [2 + releases; 2], "both were asked to raise");
+            assert_eq!(
+                harness.requests()[..2],
+                [2 + releases; 2],
+                "nodes 0 and 1 must both receive the raise"
+            );
             lock.map(|lock| lock.fence())
         })
     };
-    assert_eq!(outcome(false).unwrap(), Some(number(AHEAD + 20)));
+    assert_eq!(outcome(false).unwrap(), Some(non_zero(AHEAD + 20)));
     let error = outcome(true).unwrap_err();
     assert!(matches!(error, Error::NoQuorum(_)), "{error}");
-    assert_eq!(answers(&error), "xgx", "{error}");
+    assert_eq!(outcome_codes(&error), "xgx", "{error}");
     assert!(error.to_string().contains("may have lost earlier locks"), "{error}");
 }
 
-/// What the raise of a round meets, whose two fast nodes disagree: others have the keys of the `gone` nodes,
-/// and the `down` ones have failed.
-async fn raised(harness: &Harness, gone: &[usize], down: &[usize]) -> Result<Option<NonZeroU64>, Error> {
+/// Makes one attempt to lock "x", injects faults just before the raise arrives, and returns the fencing
+/// token. Another client takes the key on the `taken` nodes, and the `down` nodes shut down. The caller must
+/// give nodes 0 and 1 different counters, so that a raise is necessary.
+async fn lock_with_faults_before_raise(
+    harness: &Harness,
+    taken: &[usize],
+    down: &[usize],
+) -> Result<Option<NonZeroU64>, Error> {
     let redlock = with_a_slow_node(harness);
-    let changing = async {
-        between_the_trips(harness).await;
-        gone.iter().for_each(|node| harness.nodes[*node].set("x", "other", s(60)));
+    let injecting_faults = async {
+        sleep_until_raise_is_in_flight(harness).await;
+        taken.iter().for_each(|node| harness.nodes[*node].set("x", "other", s(60)));
         down.iter().for_each(|node| harness.nodes[*node].shut_down());
     };
-    let (lock, ()) = tokio::join!(redlock.lock("x", s(10)).retry_count(0), changing);
-    // It is dropped, and so released.
+    let (lock, ()) = tokio::join!(redlock.lock("x", s(10)).retry_count(0), injecting_faults);
+    // This drops the lock, which releases it in the background.
     lock.map(|lock| lock.fence())
 }
 
 #[test]
-fn a_round_whose_raise_fails_is_lost_for_the_reason_that_the_nodes_give() {
-    for (gone, down, replies, contended) in [
+fn failed_raise_reports_contention_or_no_quorum_and_removes_its_keys() {
+    for (taken, down, replies, contended) in [
         (&[0, 1][..], &[][..], "rr.", true),
         (&[0], &[1], "rxg", true),
         (&[], &[0, 1], "xxg", false),
         (&[0, 1, 2], &[], "rr.", true),
     ] {
-        counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
-            let error = raised(harness, gone, down).await.unwrap_err();
-            assert_eq!(answers(&error), replies, "{error}");
+        with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
+            let error = lock_with_faults_before_raise(harness, taken, down).await.unwrap_err();
+            assert_eq!(outcome_codes(&error), replies, "{error}");
             assert_eq!(matches!(error, Error::Contended(_)), contended, "{error}");
             assert_eq!(matches!(error, Error::NoQuorum(_)), !contended, "{error}");
             harness.nodes.iter().for_each(MemoryBackend::start);
             harness.sleep(5_000).await;
             for (node, value) in harness.values("x").into_iter().enumerate() {
-                assert_eq!(value.as_deref(), gone.contains(&node).then_some("other"), "node {node}");
+                assert_eq!(value.as_deref(), taken.contains(&node).then_some("other"), "node {node}");
             }
         });
     }
 }
 
 #[test]
-fn a_round_whose_raise_fails_is_followed_by_another() {
-    counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
+fn failed_raise_is_followed_by_a_new_attempt() {
+    with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         let redlock = with_a_slow_node(harness);
         let removing = async {
-            between_the_trips(harness).await;
+            sleep_until_raise_is_in_flight(harness).await;
             harness.nodes[0].remove("x");
             harness.nodes[1].remove("x");
         };
         let (lock, ()) = tokio::join!(redlock.lock("x", s(10)), removing);
         let lock = lock.unwrap();
         assert_eq!(lock.attempts(), 2);
-        assert!(lock.fence() > Some(number(AHEAD + 20)));
-        // The slow node grants later.
+        assert!(lock.fence() > Some(non_zero(AHEAD + 20)));
+        // The call returned before the slow node granted the lock, so wait for that grant.
         harness.runtime.sleep(ms(10)).await;
         assert_eq!(harness.values("x"), vec![Some(lock.token().as_str().to_owned()); 3]);
     });
 }
 
 #[test]
-fn the_second_trip_has_to_end_within_the_validity_too() {
-    // Confirmed 1 ms before the validity of 295 ms ends, at its end, and after it.
-    for (delay, wins) in [(147, true), (148, false), (200, false)] {
-        counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
+fn raise_must_finish_within_the_lock_validity() {
+    // The validity is 295 ms, and each of the two round trips takes `delay`. The raise is therefore confirmed
+    // 1 ms before the validity ends, 1 ms after it ends, or much later.
+    for (delay, succeeds) in [(147, true), (148, false), (200, false)] {
+        with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(delay)));
             let redlock = harness.builder().fenced().node_timeout(s(5)).build().unwrap();
             let (lock, took) = harness.timed(redlock.lock("x", ms(300)).retry_count(0)).await;
-            // With the trip that removes its keys.
+            // A failed call may take one more round trip to remove its keys.
             assert!(took <= ms(295 + delay), "{took:?}");
             match lock {
-                Ok(lock) => assert_eq!((wins, lock.remaining()), (true, ms(295 - 2 * delay))),
-                Err(error) => assert!(!wins && matches!(error, Error::NoQuorum(_)), "{error}"),
+                Ok(lock) => assert_eq!((succeeds, lock.remaining()), (true, ms(295 - 2 * delay))),
+                Err(error) => assert!(!succeeds && matches!(error, Error::NoQuorum(_)), "{error}"),
             }
             harness.sleep(1_000).await;
             harness.assert_free("x");
@@ -257,8 +281,8 @@ fn the_second_trip_has_to_end_within_the_validity_too() {
 }
 
 #[test]
-fn the_second_trip_does_not_exceed_the_time_of_the_call() {
-    counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
+fn raise_respects_the_acquire_timeout() {
+    with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(60)));
         let request = harness.redlock().lock("x", s(10)).fenced().retry_count(0).acquire_timeout(ms(100));
         let (lock, took) = harness.timed(request).await;
@@ -270,8 +294,8 @@ fn the_second_trip_does_not_exceed_the_time_of_the_call() {
 }
 
 #[test]
-fn a_call_that_is_dropped_during_the_raise_leaves_no_key() {
-    counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
+fn call_cancelled_during_the_raise_leaves_no_key() {
+    with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_requests(ms(10)));
         for after in [11, 15, 19] {
             let redlock = fenced(harness);
@@ -280,17 +304,18 @@ fn a_call_that_is_dropped_during_the_raise_leaves_no_key() {
             harness.sleep(100).await;
             harness.assert_free("x");
             for (node, ahead) in harness.nodes.iter().zip([10, 20, 15]) {
-                node.set_counter("x", number(AHEAD + after * 100 + ahead));
+                node.set_counter("x", non_zero(AHEAD + after * 100 + ahead));
             }
         }
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_higher_quorum_keeps_tokens_in_order_although_nodes_lose_their_counters() {
+fn larger_fence_quorum_keeps_tokens_increasing_after_counter_loss() {
     Harness::new(5).test(async |harness| {
-        // The proposals are no help: this clock is a day behind.
+        // The second client's wall clock is a day behind. The time that it proposes is therefore too low to
+        // keep the fencing tokens in order, and only the surviving counters can do so.
         let redlock = |behind: i64| {
             let process = harness.sim.process(0);
             process.skew_wall_clock(-behind);
@@ -313,14 +338,14 @@ fn a_higher_quorum_keeps_tokens_in_order_although_nodes_lose_their_counters() {
         harness.nodes[1].shut_down();
         let error = redlock(0).lock("x", s(10)).retry_count(0).await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "three of five are too few: {error}");
-        assert_eq!(answers(&error), "xxggg");
+        assert_eq!(outcome_codes(&error), "xxggg");
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         lock.extend(s(20)).await.unwrap();
     });
 }
 
 #[test]
-fn tokens_are_in_order_whatever_the_wall_clocks_show() {
+fn fencing_tokens_increase_despite_wall_clock_skew() {
     for seed in 0..20 {
         Harness::seeded(seed, 3).test(async |harness| {
             let skews = [0, 3_600_000, -3_600_000, 50, -1_700_000_000_000, 900, i64::from(i32::MAX) * 1_000];
@@ -345,30 +370,39 @@ fn tokens_are_in_order_whatever_the_wall_clocks_show() {
                 harness.sleep(turn as u64).await;
             }
             let limit = harness.runtime.unix_time() + s(2);
-            assert!(u128::from(last.unwrap().get()) < limit.as_micros(), "clocks ahead use up nothing");
+            assert!(
+                u128::from(last.unwrap().get()) < limit.as_micros(),
+                "a client whose clock is ahead must not push fencing tokens far into the future"
+            );
         });
     }
 }
 
 #[test]
-fn locks_on_overlapping_resources_have_tokens_in_order() {
+fn fencing_tokens_increase_across_overlapping_resource_sets() {
     Harness::new(3).test(async |harness| {
-        harness.nodes.iter().for_each(|node| node.set_counter("x", number(AHEAD)));
+        harness.nodes.iter().for_each(|node| node.set_counter("x", non_zero(AHEAD)));
         let redlock = fenced(harness);
         let both = redlock.lock(["x", "y"], s(10)).await.unwrap();
-        assert_eq!(both.fence(), Some(number(AHEAD + 1)));
-        assert_eq!(counters(harness, "y"), [Some(AHEAD + 1); 3], "both have the number");
+        assert_eq!(both.fence(), Some(non_zero(AHEAD + 1)));
+        assert_eq!(
+            counters(harness, "y"),
+            [Some(AHEAD + 1); 3],
+            "every resource's counter must equal the fencing token"
+        );
         both.unlock().await.unwrap();
         let one = redlock.lock("y", s(10)).await.unwrap();
-        assert_eq!(one.fence(), Some(number(AHEAD + 2)));
+        assert_eq!(one.fence(), Some(non_zero(AHEAD + 2)));
         one.unlock().await.unwrap();
         let both = redlock.lock(["y", "x"], s(10)).await.unwrap();
-        assert_eq!(both.fence(), Some(number(AHEAD + 3)));
+        assert_eq!(both.fence(), Some(non_zero(AHEAD + 3)));
     });
 }
 
+/// The next fencing token is still higher, because the wall clock has passed the expired counter's value by
+/// then. With `fence_counters_forever`, counters never expire.
 #[test]
-fn counters_expire_only_when_they_are_unused_and_the_clock_is_ahead_of_them_then() {
+fn fencing_counters_expire_after_a_day_without_use() {
     Harness::new(3).test(async |harness| {
         let day = Duration::from_secs(86_400);
         let lock = fenced(harness).lock("x", s(10)).await.unwrap();
@@ -380,7 +414,11 @@ fn counters_expire_only_when_they_are_unused_and_the_clock_is_ahead_of_them_then
         harness.runtime.sleep(day - ms(1)).await;
         lock.extend(2 * day).await.unwrap();
         harness.runtime.sleep(day - ms(1)).await;
-        assert_eq!(harness.nodes[0].counter("x"), lock.fence(), "an extension uses it");
+        assert_eq!(
+            harness.nodes[0].counter("x"),
+            lock.fence(),
+            "an extension must renew the counter's expiry"
+        );
         let last = lock.fence();
         lock.unlock().await.unwrap();
         harness.sleep(2).await;
@@ -394,7 +432,8 @@ fn counters_expire_only_when_they_are_unused_and_the_clock_is_ahead_of_them_then
     });
 }
 
-/// The third node is so slow that the others decide what follows from their grants, after 1 ms.
+/// Returns a fenced lock manager, and delays requests by 1 ms on nodes 0 and 1 and by 5 ms on node 2. The
+/// client therefore decides whether to raise the counters after 1 ms, from the first two grants alone.
 fn with_a_slow_node(harness: &Harness) -> Redlock {
     for (node, delay) in harness.nodes.iter().zip([1, 1, 5]) {
         node.delay_requests(ms(delay));
@@ -402,7 +441,8 @@ fn with_a_slow_node(harness: &Harness) -> Redlock {
     fenced(harness)
 }
 
-/// Until the raise is under way.
-pub(crate) async fn between_the_trips(harness: &Harness) {
+/// Sleeps until the client has sent the raise, but no node has received it yet. The timing assumes that the
+/// call starts now and that requests take 1 ms to reach a quorum.
+pub(crate) async fn sleep_until_raise_is_in_flight(harness: &Harness) {
     harness.runtime.sleep(Duration::from_micros(1_500)).await;
 }

@@ -1,4 +1,6 @@
-//! The recipe "Serving waiters in FIFO order" of docs/recipes.md.
+//! Tests the recipe "Serving waiters in FIFO order" from docs/recipes.md. This file contains a copy of the
+//! recipe's code. The test checks that the copy matches the page, and then that 15 waiters acquire the lock
+//! in the order in which they arrived.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -6,7 +8,7 @@ use futures_util::future::{join, join_all};
 use redlock_core::{Error, KeepAlive, Lock, Redlock};
 use redlock_tests::harness::{Harness, ms, s};
 
-// The page must contain everything from here to the test.
+// The test compares everything from here to its own attribute with docs/recipes.md, so edit both together.
 const PLACE_TTL: Duration = Duration::from_secs(5);
 
 /// Waits behind earlier callers, and returns the first place in the queue.
@@ -51,7 +53,8 @@ fn fifo_recipe_serves_separate_managers_in_order_of_arrival() {
             harness.sleep(100).await;
             lock.unlock().await.unwrap();
         });
-        // The wait outlasts the TTL of the places, so the order depends on their extensions too.
+        // The holder keeps the lock for longer than `PLACE_TTL`, so the waiters stay in order only if their
+        // places in the queue are kept alive.
         let release = async {
             harness.sleep(8_000).await;
             assert!(order.borrow().is_empty());

@@ -1,10 +1,12 @@
-//! Locks that are handed over: one taker gets the lock, whatever is delivered twice, late or out of order.
+//! Tests transferring a held lock to another process. The sender calls `into_parts`, and the receiver calls
+//! `from_parts`, which replaces the sender's lock token on the nodes with a new token. At most one receiver
+//! may get the lock, even if the parts are delivered twice or if requests arrive late or out of order.
 
 use redlock_core::{BackendErrorKind, Error, LockBackend as _, LockParts, UnlockOutcome};
-use redlock_tests::harness::{Harness, Plain, ms, s};
+use redlock_tests::harness::{Harness, MinimalBackend, ms, s};
 
 #[test]
-fn the_taker_has_a_token_of_its_own() {
+fn transfer_replaces_the_lock_token() {
     Harness::new(3).test(async |harness| {
         let parts = harness.redlock().lock(["a", "b"], s(10)).await.unwrap().into_parts();
         let lock = harness.redlock().from_parts(&parts).await.unwrap();
@@ -16,7 +18,7 @@ fn the_taker_has_a_token_of_its_own() {
 }
 
 #[test]
-fn parts_can_be_taken_once() {
+fn lock_parts_can_be_used_only_once() {
     Harness::new(3).test(async |harness| {
         let parts = harness.redlock().lock("x", s(10)).await.unwrap().into_parts();
         let first = harness.redlock().from_parts(&parts).await.unwrap();
@@ -28,7 +30,7 @@ fn parts_can_be_taken_once() {
 }
 
 #[test]
-fn at_most_one_of_concurrent_takers_gets_the_lock() {
+fn exactly_one_of_two_concurrent_receivers_gets_the_lock() {
     for seed in 0..200 {
         Harness::seeded(seed, 3).test(async |harness| {
             let parts = harness.redlock().lock("x", s(10)).await.unwrap().into_parts();
@@ -37,21 +39,25 @@ fn at_most_one_of_concurrent_takers_gets_the_lock() {
             }
             let (one, two) = (harness.redlock(), harness.redlock());
             let (first, second) = tokio::join!(one.from_parts(&parts), two.from_parts(&parts));
-            assert!(first.is_err() || second.is_err(), "both have it");
-            assert!(first.is_ok() || second.is_ok(), "of three nodes, one of two takers has two");
+            assert!(first.is_err() || second.is_err(), "both receivers got the lock");
+            assert!(
+                first.is_ok() || second.is_ok(),
+                "one of two receivers must get a majority of three nodes"
+            );
         });
     }
 }
 
-/// The message with the parts is delivered again after the first taker failed to unlock: the pending releases
-/// of its lock delete no key of another owner.
+/// The first receiver fails to unlock, and the same parts are then delivered to a second receiver, which must
+/// not get the lock. A third client acquires the lock normally. The first receiver's retried releases must
+/// not delete that client's keys.
 #[test]
-fn after_a_failed_unlock_neither_a_second_taker_nor_a_third_client_overlaps() {
+fn parts_redelivered_after_a_failed_unlock_preserve_mutual_exclusion() {
     Harness::new(3).test(async |harness| {
         let (first, second, third) = (harness.redlock(), harness.redlock(), harness.redlock());
         let parts = harness.redlock().lock("x", s(30)).await.unwrap().into_parts();
         let lock = first.from_parts(&parts).await.unwrap();
-        // The releases are lost, and retried later.
+        // The release fails on every node, so the client retries it in the background.
         harness.nodes.iter().for_each(|node| node.fail_next(1, BackendErrorKind::Indeterminate));
         assert!(matches!(lock.unlock().await, Err(Error::NoQuorum(_))));
         let again = second.from_parts(&parts).await;
@@ -70,13 +76,13 @@ fn after_a_failed_unlock_neither_a_second_taker_nor_a_third_client_overlaps() {
 }
 
 #[test]
-fn an_acquire_of_the_giver_that_is_still_in_flight_leaves_no_key() {
+fn senders_in_flight_acquire_leaves_no_key_after_a_transfer() {
     Harness::new(3).test(async |harness| {
-        let giver = harness.redlock_over(|node| {
+        let sender = harness.redlock_over(|node| {
             let delay = if node.name() == Some("node 2") { ms(300) } else { ms(0) };
-            harness.detour(node, move |_| delay)
+            harness.with_request_delay(node, move |_| delay)
         });
-        let parts = giver.lock("x", s(60)).await.unwrap().into_parts();
+        let parts = sender.lock("x", s(60)).await.unwrap().into_parts();
         let lock = harness.redlock().from_parts(&parts).await.unwrap();
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         harness.sleep(3_000).await;
@@ -84,8 +90,10 @@ fn an_acquire_of_the_giver_that_is_still_in_flight_leaves_no_key() {
     });
 }
 
+/// The sender never receives node 2's reply to the acquire, and only learns from an extension that the node
+/// has the key. The sender must leave that key in place, because the receiver needs it for a quorum.
 #[test]
-fn keys_that_only_an_extension_confirmed_are_handed_over_too() {
+fn transfer_includes_keys_whose_acquire_reply_was_lost() {
     Harness::new(3).test(async |harness| {
         harness.nodes[2].lose_next_replies(1);
         let mut lock = harness.redlock().lock("x", s(30)).await.unwrap();
@@ -101,7 +109,7 @@ fn keys_that_only_an_extension_confirmed_are_handed_over_too() {
 }
 
 #[test]
-fn a_handover_shortens_nothing() {
+fn transfer_preserves_the_remaining_validity_and_the_ttl() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         lock.extend(s(3_600)).await.unwrap();
@@ -115,13 +123,14 @@ fn a_handover_shortens_nothing() {
 }
 
 #[test]
-fn a_release_is_pending_for_as_long_as_a_key_of_the_giver_may_live() {
+fn receiver_retries_releases_as_long_as_the_senders_keys_may_live() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         lock.extend(s(3_600)).await.unwrap();
         lock.extend(s(10)).await.unwrap();
         let parts = lock.into_parts();
-        // Down at the hand-over in the first case, at the unlock in the second.
+        // Node 0 misses the transfer, and node 1 misses the unlock. Both keep a key that would live for an
+        // hour, although the TTL in the parts is only 10 s.
         harness.nodes[0].shut_down();
         let lock = harness.redlock().from_parts(&parts).await.unwrap();
         harness.nodes[1].shut_down();
@@ -135,10 +144,11 @@ fn a_release_is_pending_for_as_long_as_a_key_of_the_giver_may_live() {
 }
 
 #[test]
-fn the_old_token_does_not_stay_where_it_was_not_replaced() {
+fn transfer_replaces_the_old_token_on_a_node_missing_one_key() {
     Harness::new(3).test(async |harness| {
         let parts = harness.redlock().lock(["a", "b"], s(60)).await.unwrap().into_parts();
-        // One node has lost one of the keys, so it cannot replace the other.
+        // Node 0 has lost "a", so it refuses the whole replacement, and "b" keeps the old lock token at
+        // first.
         harness.nodes[0].remove("a");
         let lock = harness.redlock().from_parts(&parts).await.unwrap();
         harness.sleep(1).await;
@@ -152,7 +162,7 @@ fn the_old_token_does_not_stay_where_it_was_not_replaced() {
 }
 
 #[test]
-fn the_longest_hold_goes_with_the_lock() {
+fn transfer_carries_over_the_remaining_max_hold() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(2)).max_hold(s(10)).await.unwrap();
         harness.sleep(1_000).await;
@@ -164,15 +174,16 @@ fn the_longest_hold_goes_with_the_lock() {
         let held = harness.now() - start;
         assert!((s(7)..=s(9)).contains(&held), "{held:?}");
 
-        let mut over = harness.redlock().lock("y", s(2)).max_hold(s(10)).await.unwrap().into_parts();
-        over.max_hold = Some(ms(1));
-        let error = harness.redlock().from_parts(&over).await.unwrap_err();
+        let mut nearly_expired =
+            harness.redlock().lock("y", s(2)).max_hold(s(10)).await.unwrap().into_parts();
+        nearly_expired.max_hold = Some(ms(1));
+        let error = harness.redlock().from_parts(&nearly_expired).await.unwrap_err();
         assert!(matches!(error, Error::Lost(_)), "{error}");
     });
 }
 
 #[test]
-fn a_taker_that_gives_up_leaves_no_key_of_its_own() {
+fn cancelled_transfer_leaves_no_key_with_the_new_token() {
     for after in 0..5 {
         Harness::new(3).test(async |harness| {
             let parts = harness.redlock().lock("x", s(60)).await.unwrap().into_parts();
@@ -190,8 +201,9 @@ fn a_taker_that_gives_up_leaves_no_key_of_its_own() {
     }
 }
 
+/// Parts from an older version of this library or from another program may have only the required fields.
 #[test]
-fn parts_of_an_earlier_version_and_of_others_have_defaults() {
+fn lock_parts_without_optional_fields_use_defaults() {
     let token = "0".repeat(40);
     let text = format!(r#"{{"resources":["a"],"token":"{token}","ttl":{{"secs":10,"nanos":0}}}}"#);
     let parts: LockParts = serde_json::from_str(&text).unwrap();
@@ -204,12 +216,12 @@ fn parts_of_an_earlier_version_and_of_others_have_defaults() {
 }
 
 #[test]
-fn a_backend_that_cannot_take_over_reports_it() {
+fn transfer_on_an_unsupported_backend_is_rejected() {
     Harness::new(3).test(async |harness| {
         let parts = harness.redlock().lock("x", s(10)).await.unwrap().into_parts();
-        let error = harness.redlock_over(Plain).from_parts(&parts).await.unwrap_err();
+        let error = harness.redlock_over(MinimalBackend).from_parts(&parts).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{error}");
         assert!(error.to_string().contains("this backend cannot take over locks"), "{error}");
-        assert!(harness.redlock().from_parts(&parts).await.is_ok(), "nothing was lost");
+        assert!(harness.redlock().from_parts(&parts).await.is_ok(), "the parts must still be usable");
     });
 }

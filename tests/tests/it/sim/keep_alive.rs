@@ -1,4 +1,6 @@
-//! Many locks that one process keeps alive, and extensions without a reply.
+//! Tests the background extensions of `Lock::keep_alive`. One task extends all locks of a lock manager, and
+//! adds jitter so that the extensions do not arrive in bursts. The tests check that schedule, and how it
+//! copes with missing replies, overload and a suspended machine.
 
 use std::{
     collections::BTreeMap,
@@ -15,89 +17,101 @@ use redlock_tests::{
     sim_runtime::SimRuntime,
 };
 
-async fn hold(redlock: &Redlock, number: usize, ttl: Duration) -> Vec<KeepAlive> {
+/// Acquires `count` locks with different names, and keeps all of them alive.
+async fn hold_locks(redlock: &Redlock, count: usize, ttl: Duration) -> Vec<KeepAlive> {
     let mut held = Vec::new();
-    for name in 0..number {
+    for name in 0..count {
         held.push(redlock.lock(format!("{name}"), ttl).await.unwrap().keep_alive());
     }
     held
 }
 
 #[test]
-fn locks_taken_together_are_not_extended_together() {
+fn extensions_of_locks_acquired_together_are_spread_out() {
     Harness::new(3).test(async |harness| {
-        let held = hold(&harness.redlock(), 300, s(6)).await;
+        let held = hold_locks(&harness.redlock(), 300, s(6)).await;
         let mut before = harness.nodes[0].requests();
         harness.sleep(1_999).await;
-        assert_eq!(harness.nodes[0].requests(), before, "none before a third of the TTL");
-        // Each has its first one by half of the TTL.
-        let mut tenths = Vec::new();
+        assert_eq!(
+            harness.nodes[0].requests(),
+            before,
+            "no lock may be extended before a third of the TTL has passed"
+        );
+        // Every lock is first extended between a third and half of its TTL. Split that second into ten
+        // intervals, and check that each interval gets a similar number of extensions.
+        let mut requests_per_interval = Vec::new();
         for _ in 0..10 {
             harness.sleep(100).await;
-            tenths.push(harness.nodes[0].requests() - before);
+            requests_per_interval.push(harness.nodes[0].requests() - before);
             before = harness.nodes[0].requests();
         }
-        assert!(tenths.iter().all(|requests| (15..=60).contains(requests)), "{tenths:?}");
+        assert!(
+            requests_per_interval.iter().all(|requests| (15..=60).contains(requests)),
+            "{requests_per_interval:?}"
+        );
         drop(held);
         harness.sleep(2_000).await;
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn an_extension_without_a_reply_is_retried_before_the_deadline_however_long_the_node_timeout() {
-    for share in [2, 3, 1] {
+fn unanswered_extension_is_retried_in_time_despite_a_long_node_timeout() {
+    for thirds in [2, 3, 1] {
         Harness::new(3).test(async |harness| {
-            let redlock = harness.builder().node_timeout(s(6) * share / 3).build().unwrap();
+            let redlock = harness.builder().node_timeout(s(6) * thirds / 3).build().unwrap();
             let guard = redlock.lock("x", s(6)).await.unwrap().keep_alive();
             harness.sleep(1_900).await;
-            // The nodes run the requests, and their replies come when nobody waits any more.
+            // The nodes run the first extension, but their replies arrive long after the request has timed
+            // out.
             harness.nodes.iter().for_each(|node| node.delay_replies(s(60)));
             while harness.nodes[0].requests() < 2 {
                 harness.sleep(10).await;
             }
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(0)));
             harness.sleep(20_000).await;
-            assert!(guard.is_valid(), "a node timeout of {share} thirds of the TTL");
+            assert!(guard.is_valid(), "a node timeout of {thirds} thirds of the TTL");
         });
     }
 }
 
-/// A process that holds more locks than it can ever extend.
+/// The process holds more locks than the node can extend in time. Some locks must expire, but the overload
+/// must not cause all of them to be lost.
 #[test]
-fn an_overloaded_process_keeps_the_locks_that_it_can_bear() {
+fn overloaded_keep_alive_still_preserves_many_of_its_locks() {
     Harness::new(1).test(async |harness| {
-        // The node extends one every 20 ms, so 1,500 in a TTL, and is asked for 2,000.
+        // The node handles one extension every 20 ms. It can therefore extend only 1,500 of the 2,000 locks
+        // within one TTL.
         let redlock = harness.redlock_over(|node| {
-            let (runtime, free) = (harness.runtime.clone(), Mutex::new(harness.now()));
-            harness.detour(node, move |verb| {
+            let (runtime, busy_until) = (harness.runtime.clone(), Mutex::new(harness.now()));
+            harness.with_request_delay(node, move |verb| {
                 if verb != "extend" {
                     return ms(0);
                 }
-                let (now, mut free) = (runtime.now(), free.lock().unwrap());
-                *free = now.max(*free) + ms(20);
-                *free - now
+                let (now, mut busy_until) = (runtime.now(), busy_until.lock().unwrap());
+                *busy_until = now.max(*busy_until) + ms(20);
+                *busy_until - now
             })
         });
-        let held = hold(&redlock, 2_000, s(30)).await;
+        let held = hold_locks(&redlock, 2_000, s(30)).await;
         let alive = |held: &[KeepAlive]| held.iter().filter(|guard| guard.is_valid()).count();
-        let mut course = BTreeMap::new();
+        let mut alive_by_second = BTreeMap::new();
         for second in 0..90 {
             harness.sleep(1_000).await;
-            course.insert(second, alive(&held));
+            alive_by_second.insert(second, alive(&held));
         }
-        assert!(alive(&held) > 900, "{course:?}");
+        assert!(alive(&held) > 900, "{alive_by_second:?}");
         drop(held);
         harness.sleep(120_000).await;
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn one_task_with_one_timer_extends_all_locks_and_ends_with_the_last() {
+fn keep_alive_uses_one_task_and_timer_until_the_last_lock_is_dropped() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
-        let mut held = hold(&redlock, 200, s(6)).await;
+        let mut held = hold_locks(&redlock, 200, s(6)).await;
         for _ in 0..3_000 {
             harness.sleep(10).await;
             assert_eq!((harness.runtime.tasks(), harness.runtime.timers()), (1, 1));
@@ -109,9 +123,9 @@ fn one_task_with_one_timer_extends_all_locks_and_ends_with_the_last() {
         assert_eq!((harness.runtime.tasks(), harness.runtime.timers()), (1, 1));
         drop(last);
         harness.sleep(1).await;
-        harness.assert_at_rest();
-        // Another one can follow.
-        let again = hold(&redlock, 1, s(1)).await;
+        harness.assert_idle();
+        // The task has ended, so the next `keep_alive` must start a new task.
+        let again = hold_locks(&redlock, 1, s(1)).await;
         harness.sleep(10_000).await;
         assert!(again[0].is_valid());
         assert_eq!((harness.runtime.tasks(), harness.runtime.timers()), (1, 1));
@@ -119,21 +133,21 @@ fn one_task_with_one_timer_extends_all_locks_and_ends_with_the_last() {
 }
 
 #[test]
-fn locks_that_lapse_together_are_lost_together_and_nothing_is_left_to_do() {
+fn locks_that_expire_during_a_suspension_cause_no_further_work() {
     Harness::new(3).test(async |harness| {
-        let held = hold(&harness.redlock(), 1_000, s(10)).await;
+        let held = hold_locks(&harness.redlock(), 1_000, s(10)).await;
         let before = harness.requests();
-        // As when a machine is suspended.
+        // Imitate a suspended machine: the clock advances past the TTL while no task runs.
         harness.runtime.stall(s(60));
         harness.sleep(1).await;
         assert!(!held.iter().any(KeepAlive::is_valid));
-        harness.assert_at_rest();
-        assert_eq!(harness.requests(), before, "nothing is sent for a lock that has lapsed");
+        harness.assert_idle();
+        assert_eq!(harness.requests(), before, "an expired lock must cause no request");
     });
 }
 
 #[test]
-fn a_lock_with_a_short_ttl_is_extended_beside_one_with_a_long_ttl() {
+fn short_ttl_lock_is_kept_alive_alongside_a_long_ttl_lock() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let long = redlock.lock("long", s(600)).await.unwrap().keep_alive();
@@ -144,11 +158,13 @@ fn a_lock_with_a_short_ttl_is_extended_beside_one_with_a_long_ttl() {
     });
 }
 
+/// The nodes are paused while both locks are due for an extension. One guard is stopped right after the nodes
+/// resume, so its lock must expire while the other lock stays alive.
 #[test]
-fn a_guard_that_is_dropped_while_its_lock_is_extended_takes_its_extension_along() {
+fn stopping_a_guard_cancels_only_its_own_pending_extension() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
-        let mut held = hold(&redlock, 2, s(30)).await;
+        let mut held = hold_locks(&redlock, 2, s(30)).await;
         harness.sleep(9_000).await;
         harness.nodes.iter().for_each(MemoryBackend::stop);
         harness.sleep(6_001).await;
@@ -157,22 +173,23 @@ fn a_guard_that_is_dropped_while_its_lock_is_extended_takes_its_extension_along(
         let lock = stopped.stop();
         let left = lock.remaining();
         harness.sleep(100).await;
-        assert_eq!(lock.remaining(), left - ms(100), "it has been extended");
+        assert_eq!(lock.remaining(), left - ms(100), "the lock must not be extended after `stop`");
         harness.sleep(60_000).await;
         assert!(!lock.is_valid() && lease.is_valid());
     });
 }
 
-/// A machine that can be suspended: its clock counts that time, and its timers do not.
+/// A runtime that imitates a machine that has been suspended. Its clocks include the time spent in
+/// suspension, but its timers do not, so every timer that spans a suspension fires late.
 #[derive(Clone, Debug)]
 struct Suspendable {
     runtime: SimRuntime,
-    millis: Arc<AtomicU64>,
+    suspended_millis: Arc<AtomicU64>,
 }
 
 impl Suspendable {
     fn suspended(&self) -> Duration {
-        ms(self.millis.load(Ordering::Relaxed))
+        ms(self.suspended_millis.load(Ordering::Relaxed))
     }
 }
 
@@ -195,16 +212,17 @@ impl Runtime for Suspendable {
 }
 
 #[test]
-fn after_a_suspension_a_lock_is_extended_in_time_and_a_loss_is_noticed_soon() {
+fn keep_alive_promptly_extends_or_reports_loss_after_a_suspension() {
     for (suspended, kept) in [(100, true), (250, true), (350, true), (450, true), (600, false)] {
         for seed in 0..20 {
             Harness::seeded(seed, 3).test(async |harness| {
-                let runtime = Suspendable { runtime: harness.runtime.clone(), millis: Arc::default() };
+                let runtime =
+                    Suspendable { runtime: harness.runtime.clone(), suspended_millis: Arc::default() };
                 let nodes = (0..3).map(|_| MemoryBackend::new(runtime.clone()));
                 let builder = Redlock::builder(runtime.clone()).nodes(nodes).entropy(harness.sim.entropy());
                 let guard = builder.build().unwrap().lock("x", s(600)).await.unwrap().keep_alive();
                 harness.sleep(60_000).await;
-                runtime.millis.store(suspended * 1_000, Ordering::Relaxed);
+                runtime.suspended_millis.store(suspended * 1_000, Ordering::Relaxed);
                 let lost = harness.cancel_after(s(70), guard.lost()).await.is_some();
                 assert_eq!((lost, guard.is_valid()), (!kept, kept), "{suspended} s, seed {seed}");
                 harness.sleep(600_000).await;
@@ -215,7 +233,7 @@ fn after_a_suspension_a_lock_is_extended_in_time_and_a_loss_is_noticed_soon() {
 }
 
 #[test]
-fn remaining_follows_extensions_and_is_zero_after_a_loss() {
+fn remaining_validity_tracks_extensions_and_is_zero_after_a_loss() {
     Harness::new(3).test(async |harness| {
         let guard = harness.redlock().lock("x", s(10)).await.unwrap().keep_alive();
         harness.sleep(60_000).await;

@@ -1,16 +1,18 @@
-//! Lock managers that put a prefix before each name.
+//! Tests the `key_prefix` option, which a lock manager prepends to every resource name to form the Redis key.
+//! Locks, errors and transferred parts all contain the full key. Managers with different prefixes can
+//! therefore work on the same lock.
 
 use redlock_core::{Redlock, UnlockOutcome};
 use redlock_tests::harness::{Harness, ms, s};
 
-use crate::sim::queue::{patient, task};
+use crate::sim::queue::{request_without_polling, task};
 
 fn prefixed(harness: &Harness) -> Redlock {
     harness.builder().key_prefix("locks:").build().unwrap()
 }
 
 #[test]
-fn the_prefix_is_added_once_and_everything_shows_the_key() {
+fn key_prefix_is_added_once_and_appears_in_locks_and_errors() {
     Harness::new(3).test(async |harness| {
         let redlock = prefixed(harness);
         let lock = redlock.lock(["a", "locks:b"], s(10)).await.unwrap();
@@ -30,7 +32,7 @@ fn the_prefix_is_added_once_and_everything_shows_the_key() {
         let keys = redlock.using("c", s(10), async |lease| lease.resources().as_slice().to_vec());
         assert_eq!(keys.await.unwrap(), ["locks:c"]);
 
-        // Without one, the name is the key.
+        // With no prefix or an empty prefix, the key is the same as the resource name.
         let plain = harness.redlock().lock("locks:d", s(10)).await.unwrap();
         assert_eq!(plain.resources().as_slice(), ["locks:d"]);
         assert_eq!(harness.holding("locks:d", plain.token().as_str()), 3);
@@ -40,7 +42,7 @@ fn the_prefix_is_added_once_and_everything_shows_the_key() {
 }
 
 #[test]
-fn parts_have_whole_keys_and_go_to_managers_with_another_prefix_or_none() {
+fn transfer_keeps_the_full_key_whatever_the_receivers_prefix() {
     Harness::new(3).test(async |harness| {
         let other = harness.builder().key_prefix("other:").build().unwrap();
         let mut parts = prefixed(harness).lock("a", s(10)).await.unwrap().into_parts();
@@ -58,28 +60,30 @@ fn parts_have_whole_keys_and_go_to_managers_with_another_prefix_or_none() {
 }
 
 #[test]
-fn waiters_wait_for_keys_and_counters_count_for_them() {
+fn waiters_and_fencing_counters_use_the_prefixed_key() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(5)));
         let redlock = harness.builder().key_prefix("locks:").fenced().build().unwrap();
         let lock = redlock.lock("a", s(60)).await.unwrap();
         let fence = lock.fence();
         assert_eq!((harness.nodes[0].counter("locks:a"), harness.nodes[0].counter("a")), (fence, None));
-        // One in the queue of the process, and one of another process without a prefix, which watches the key.
-        let [near, far] = [(&redlock, "a"), (&harness.redlock(), "locks:a")].map(|(redlock, name)| {
-            let request = patient(redlock, name);
-            task(harness, async move {
-                let lock = request.await.unwrap();
-                let fence = lock.fence();
-                lock.unlock().await.unwrap();
-                fence
-            })
-        });
+        // The local waiter shares the holder's lock manager, and waits in that manager's queue. The remote
+        // waiter has its own manager without a prefix, and waits for a release notification for the full key.
+        let [local_waiter, remote_waiter] =
+            [(&redlock, "a"), (&harness.redlock(), "locks:a")].map(|(redlock, name)| {
+                let request = request_without_polling(redlock, name);
+                task(harness, async move {
+                    let lock = request.await.unwrap();
+                    let fence = lock.fence();
+                    lock.unlock().await.unwrap();
+                    fence
+                })
+            });
         harness.sleep(1_000).await;
         let start = harness.now();
         lock.unlock().await.unwrap();
-        assert!(near.await > fence);
-        assert_eq!(far.await, None);
+        assert!(local_waiter.await > fence);
+        assert_eq!(remote_waiter.await, None);
         assert!(harness.now() - start < s(1), "{:?}", harness.now() - start);
     });
 }

@@ -1,15 +1,17 @@
-//! However a lease ends, other clients stay out until the work has stopped or the TTL has expired, and the
-//! holder learns why it ended.
+//! Tests what happens when a lease ends, for example because `max_hold` has passed or the nodes have failed.
+//! Work may still be running under the lock at that point, so the client keeps the keys until every `Lease`
+//! is dropped or the TTL expires. The tests measure how long the next client has to wait, and check that the
+//! holder learns why its lease ended.
 
 use std::{future::pending, time::Duration};
 
 use futures_util::future::join;
 use redlock_core::{BackendErrorKind, Error, LockRequest, LossCause, MemoryBackend, UnlockOutcome};
-use redlock_tests::harness::{Harness, answers, ms, s};
+use redlock_tests::harness::{Harness, ms, outcome_codes, s};
 
 const TTL: Duration = Duration::from_secs(30);
 
-/// Returns how long another client waits for the lock "x".
+/// Acquires and releases "x" as another client, and returns how long that client had to wait.
 async fn wait_of_next_holder(harness: &Harness) -> Duration {
     let (lock, waited) = harness.timed(harness.redlock().lock("x", TTL).retry_forever()).await;
     lock.unwrap().unlock().await.unwrap();
@@ -57,7 +59,7 @@ fn lease_that_is_never_dropped_excludes_others_for_at_most_one_ttl() {
 }
 
 #[test]
-fn max_hold_still_replaces_a_ttl_that_would_be_too_long() {
+fn max_hold_is_used_as_the_ttl_when_the_ttl_exceeds_max_ttl() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.builder().max_ttl(s(10)).build().unwrap();
         let _lock = redlock.lock("x", TTL).max_hold(s(5)).await.unwrap();
@@ -66,7 +68,7 @@ fn max_hold_still_replaces_a_ttl_that_would_be_too_long() {
 }
 
 #[test]
-fn idle_waits_for_the_release_by_the_last_lease() {
+fn idle_waits_a_bounded_time_for_the_last_lease_to_be_dropped() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_requests(ms(5)));
         let redlock = harness.redlock();
@@ -83,7 +85,7 @@ fn idle_waits_for_the_release_by_the_last_lease() {
 
         let _never_dropped = redlock.lock("x", TTL).await.unwrap().lease();
         let ((), took) = harness.timed(redlock.idle()).await;
-        assert_eq!(took, s(10), "the wait is bounded");
+        assert_eq!(took, s(10), "`idle` must not wait forever for a lease");
     });
 }
 
@@ -111,14 +113,14 @@ fn lost_error_names_the_cause_and_the_last_replies() {
         Harness::new(3).test(async |harness| {
             let error = loss_after(harness, harness.redlock().lock("x", TTL).max_hold(s(100)), fault).await;
             assert_eq!(error.loss_cause(), Some(cause), "{error}");
-            assert_eq!(answers(&error), replies, "{error}");
+            assert_eq!(outcome_codes(&error), replies, "{error}");
             assert!(error.to_string().contains(text) && format!("{error:?}").contains(text), "{error:?}");
         });
     }
 }
 
 #[test]
-fn successful_extension_clears_an_earlier_failure() {
+fn loss_cause_ignores_failures_before_a_successful_extension() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", TTL).await.unwrap();
         harness.nodes.iter().for_each(|node| node.fail_next(1, BackendErrorKind::Transient));
@@ -130,7 +132,7 @@ fn successful_extension_clears_an_earlier_failure() {
 }
 
 #[test]
-fn with_outcome_returns_the_value_and_what_the_release_found() {
+fn with_outcome_returns_the_closures_value_and_the_unlock_outcome() {
     for keeps_lease in [false, true] {
         Harness::new(3).test(async |harness| {
             let run = async |name: &str, fault: fn(&MemoryBackend)| {

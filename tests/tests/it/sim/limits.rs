@@ -1,4 +1,6 @@
-//! Bounds on arguments, on memory, and on the rate of requests.
+//! Tests the limits on arguments and on resource usage. Invalid requests and invalid options must fail before
+//! anything is sent. A call that waits for a long time must not accumulate tasks or timers, and must not
+//! flood the nodes with requests.
 
 use std::{
     future::pending,
@@ -37,13 +39,13 @@ fn invalid_requests_are_refused_before_anything_is_sent() {
         for ttl in [ms(0), Duration::MAX] {
             assert!(matches!(lock.extend(ttl).await, Err(Error::InvalidRequest(_))));
         }
-        assert!(lock.is_valid(), "a bad extension loses nothing");
+        assert!(lock.is_valid(), "an invalid extension must leave the lock valid");
         assert_eq!(harness.requests(), [1, 1, 1]);
     });
 }
 
 #[test]
-fn the_shortest_and_the_longest_ttl_work() {
+fn minimum_and_maximum_ttl_are_accepted() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("a", ms(3)).await.unwrap();
         assert_eq!(lock.remaining(), Duration::from_micros(970));
@@ -55,12 +57,12 @@ fn the_shortest_and_the_longest_ttl_work() {
         harness.sleep(1_000).await;
         guard.unlock().await.unwrap();
         harness.sleep(1).await;
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn invalid_managers_are_not_built() {
+fn builder_rejects_invalid_configurations() {
     let harness = Harness::new(3);
     let error = harness.builder().drift_factor(1.0).build().unwrap_err();
     assert!(matches!(error, ConfigError::InvalidDriftFactor { .. }), "{error}");
@@ -81,43 +83,46 @@ fn invalid_managers_are_not_built() {
 }
 
 #[test]
-fn a_long_wait_takes_constant_memory_and_a_bounded_rate() {
+fn long_wait_uses_bounded_tasks_timers_and_request_rate() {
     for faulty in [false, true] {
         Harness::new(3).test(async |harness| {
             harness.nodes.iter().for_each(|node| node.set("x", "other", s(7_200)));
             if faulty {
-                // One node never replies and one fails: the held one alone decides nothing.
+                // Node 0 never replies and node 1 always fails. Only node 2 reports the other client's key,
+                // so no attempt gets a majority either way.
                 harness.nodes[0].stop();
                 harness.nodes[1].fail_next(usize::MAX, BackendErrorKind::Indeterminate);
             }
             let redlock = harness.redlock();
             let mut waiting = Box::pin(redlock.lock("x", s(2)).retry_forever().into_future());
-            let mut most = (0, 0);
+            let mut peak = (0, 0);
             for _ in 0..15 {
                 tokio::select! {
                     biased;
                     locked = &mut waiting => panic!("{locked:?}"),
                     () = harness.sleep(60_000) => {}
                 }
-                most = most.max((harness.runtime.tasks(), harness.runtime.timers()));
+                peak = peak.max((harness.runtime.tasks(), harness.runtime.timers()));
             }
-            assert!(most.0 <= 8 && most.1 <= 16, "tasks and timers: {most:?}");
-            // A round takes at least 100 ms, or 200 ms with the silent node: an acquire and a release.
-            // Pending releases add at most one request a second.
+            assert!(peak.0 <= 8 && peak.1 <= 16, "tasks and timers: {peak:?}");
+            // The call has waited for 900 s, and may send each node 21 requests per second. Attempts are at
+            // least 100 ms apart (200 ms with the unresponsive node), and each sends an acquire and a
+            // release. Retries of pending releases add at most one request per second.
             for requests in harness.requests() {
                 assert!(requests <= 900 * 21, "{requests}");
             }
             drop(waiting);
             harness.nodes[0].resume();
-            // A release whose acquire may still take effect stays pending for ten TTLs.
+            // The client retries a release for up to ten TTLs if the matching acquire may still run. Wait
+            // until those retries have ended.
             harness.sleep(25_000).await;
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn a_long_ttl_makes_neither_long_hangs_nor_many_tasks() {
+fn long_ttl_causes_neither_long_timeouts_nor_task_buildup() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].stop();
         harness.nodes[1].set("x", "other", s(1_000_000));
@@ -141,7 +146,7 @@ fn a_long_ttl_makes_neither_long_hangs_nor_many_tasks() {
 }
 
 #[test]
-fn one_timer_cuts_off_all_requests_of_a_round_and_the_backend_says_why() {
+fn requests_of_a_round_share_one_timer_and_report_the_backends_timeout_error() {
     Harness::new(3).test(async |harness| {
         let enforced = Arc::new(AtomicUsize::new(0));
         let redlock = harness.redlock_over(|_| Hanging { enforced: enforced.clone() });
@@ -159,7 +164,8 @@ fn one_timer_cuts_off_all_requests_of_a_round_and_the_backend_says_why() {
     });
 }
 
-/// A node whose requests never end. It counts those that the caller is to cut off.
+/// A node that never replies. `enforced` counts the requests that have `caller_enforces_timeout` set, which
+/// tells a backend that it needs no timer of its own.
 #[derive(Debug)]
 struct Hanging {
     enforced: Arc<AtomicUsize>,

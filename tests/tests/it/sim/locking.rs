@@ -1,14 +1,18 @@
-//! Acquiring a lock: votes, retries, and faults on the way.
+//! Tests acquiring a lock: how votes are counted, how the validity is computed, and how failed attempts are
+//! retried and cleaned up. The tests run on in-memory nodes in simulated time, so they can assert exact
+//! durations. They imitate a competing client by setting a key to "other" directly on a node.
 
 use std::{collections::BTreeSet, sync::Mutex, time::Duration};
 
 use redlock_core::{
     BackendError, BackendErrorKind, Error, Lock, LockBackend, MemoryBackend, Redlock, Resources, Runtime,
 };
-use redlock_tests::harness::{Between, Harness, attempts, ms, s};
+use redlock_tests::harness::{Harness, Interceptor, attempts, ms, s};
 
+/// A key on only half of the nodes could belong to a split vote, so the call retries until the same lock
+/// token has stayed for a whole node timeout. The failed call must leave none of its own keys behind.
 #[test]
-fn token_that_stays_on_half_of_the_nodes_is_contended_and_the_call_leaves_no_key() {
+fn holder_on_half_of_the_nodes_is_reported_as_contention() {
     for (nodes, taken) in [(2, vec![1]), (4, vec![2, 3])] {
         Harness::new(nodes).test(async |harness| {
             for node in &taken {
@@ -16,17 +20,20 @@ fn token_that_stays_on_half_of_the_nodes_is_contended_and_the_call_leaves_no_key
             }
             let (error, took) = harness.timed(harness.redlock().lock("x", s(10)).retry_count(0)).await;
             assert!(matches!(error, Err(Error::Contended(_))), "{error:?}");
-            assert!((ms(500)..s(1)).contains(&took), "the token must stay for a node timeout: {took:?}");
+            assert!(
+                (ms(500)..s(1)).contains(&took),
+                "the call must retry for one node timeout, but took {took:?}"
+            );
             for (node, value) in harness.values("x").into_iter().enumerate() {
                 assert_eq!(value.as_deref(), taken.contains(&node).then_some("other"), "node {node}");
             }
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn the_key_of_a_lost_round_is_no_obstacle_to_the_next() {
+fn key_from_a_failed_attempt_does_not_block_the_next_attempt() {
     Harness::new(3).test(async |harness| {
         harness.nodes[1].set("x", "other", ms(250));
         harness.nodes[2].shut_down();
@@ -35,21 +42,22 @@ fn the_key_of_a_lost_round_is_no_obstacle_to_the_next() {
         assert_eq!(
             (lock.attempts(), took),
             (2, ms(250)),
-            "the node reports that the other's key has expired"
+            "the call must retry as soon as the other client's key expires"
         );
         assert_eq!(harness.nodes[0].get("x").as_deref(), Some(lock.token().as_str()));
     });
 }
 
 #[test]
-fn three_contenders_that_split_the_nodes_all_get_their_turn_soon() {
+fn three_way_split_vote_is_resolved_quickly() {
     for seed in 0..50 {
         let harness = Harness::seeded(seed, 3);
-        // Each contender is close to another node, so that it gets that one, and the others reply too late.
+        // Each client has a different `home` node, which its acquire reaches first. Every client thus gets
+        // exactly one vote in its first attempt, which forces a split vote.
         let contend = async |home: usize| {
             let redlock = harness.redlock_over(|node| {
                 let delay = if node.name() == harness.nodes[home].name() { ms(0) } else { ms(1) };
-                harness.detour(node, move |verb| if verb == "acquire" { delay } else { ms(2) })
+                harness.with_request_delay(node, move |verb| if verb == "acquire" { delay } else { ms(2) })
             });
             let lock: Lock = redlock.lock("x", s(10)).retry_count(8).await.unwrap();
             let from = harness.now();
@@ -71,16 +79,18 @@ fn three_contenders_that_split_the_nodes_all_get_their_turn_soon() {
 }
 
 #[test]
-fn replies_after_the_validity_are_no_votes_and_are_cleaned_up() {
+fn grants_after_the_validity_do_not_count_and_are_released() {
     for delay in [295, 299, 600] {
         Harness::new(3).test(async |harness| {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(delay)));
-            // Long enough to wait for every reply, so that only the validity can reject them.
+            // The node timeout is longer than every delay, so only the end of the validity can fail the
+            // attempt.
             let redlock = harness.builder().node_timeout(s(5)).build().unwrap();
             let error = redlock.lock("x", ms(300)).retry_count(0).await.unwrap_err();
             assert!(matches!(error, Error::NoQuorum(_)), "{delay}: {error}");
             harness.sleep(700).await;
-            // The keys are removed by a release, not by their TTL: every node received both requests.
+            // The keys would have expired by now anyway, so also check that every node received a release
+            // after the acquire.
             assert!(harness.requests().iter().all(|requests| *requests >= 2), "{:?}", harness.requests());
             harness.assert_free("x");
         });
@@ -88,12 +98,13 @@ fn replies_after_the_validity_are_no_votes_and_are_cleaned_up() {
 }
 
 #[test]
-fn a_lock_is_never_returned_without_validity() {
+fn acquired_lock_always_has_some_validity_left() {
     for delay in 285..300 {
         Harness::new(1).test(async |harness| {
             harness.nodes[0].delay_replies(ms(delay));
             let redlock = harness.builder().node_timeout(s(5)).build().unwrap();
-            // 300 ms, less 3 ms of drift, less 2 ms of precision.
+            // The validity is 295 ms, because the TTL is reduced by 3 ms for clock drift and by 2 ms for the
+            // precision of key expiry.
             match redlock.try_lock("x", ms(300)).await {
                 Ok(lock) => {
                     assert!(delay < 295, "{delay}");
@@ -106,7 +117,7 @@ fn a_lock_is_never_returned_without_validity() {
 }
 
 #[test]
-fn validity_counts_from_the_round_that_won() {
+fn validity_is_measured_from_the_successful_attempt() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.set("x", "other", ms(1_500)));
         let lock = harness.redlock().lock("x", ms(500)).retry_count(20).await.unwrap();
@@ -115,17 +126,17 @@ fn validity_counts_from_the_round_that_won() {
     });
 }
 
-/// A node whose connection ends after `delay` when it gets the first acquire, the first extension and the
-/// first release. It may have run them.
-fn disconnecting(harness: &Harness, node: MemoryBackend, runs: bool, delay: Duration) -> Between {
+/// Wraps `node` so that the first acquire, the first extension and the first release each fail with a broken
+/// connection after `delay`. If `runs_request` is set, the node runs the request and only the reply is lost.
+fn disconnecting(harness: &Harness, node: MemoryBackend, runs_request: bool, delay: Duration) -> Interceptor {
     let (runtime, seen) = (harness.runtime.clone(), Mutex::new(BTreeSet::new()));
-    Between::new(node, move |verb, request| {
+    Interceptor::new(node, move |verb, request| {
         if !seen.lock().unwrap().insert(verb) {
             return request;
         }
         let ended = runtime.sleep(delay);
         Box::pin(async move {
-            if runs {
+            if runs_request {
                 request.await?;
             }
             ended.await;
@@ -134,43 +145,49 @@ fn disconnecting(harness: &Harness, node: MemoryBackend, runs: bool, delay: Dura
     })
 }
 
-/// Servers and load balancers close connections that are idle, and a frozen process notices it too late.
+/// Servers and load balancers close idle connections. A client that was frozen at the time only notices when
+/// its next request fails, so that failure must not fail the call.
 #[test]
-fn a_request_whose_connection_has_ended_is_sent_once_more() {
-    for runs in [false, true] {
+fn request_is_resent_once_after_a_disconnect() {
+    for runs_request in [false, true] {
         Harness::new(3).test(async |harness| {
-            let redlock = harness.redlock_over(|node| disconnecting(harness, node, runs, ms(1)));
+            let redlock = harness.redlock_over(|node| disconnecting(harness, node, runs_request, ms(1)));
             let mut lock = redlock.try_lock("x", s(10)).await.unwrap();
             lock.extend(s(10)).await.unwrap();
             let unlocked = lock.unlock().await;
-            // Whether the first release has removed the keys, or they had expired, nobody can tell.
-            assert_eq!(unlocked.is_ok(), !runs, "{unlocked:?}");
+            // If the first release ran, the resent release finds no keys. The client cannot tell whether it
+            // removed the keys itself or they had expired, so `unlock` returns an error.
+            assert_eq!(unlocked.is_ok(), !runs_request, "{unlocked:?}");
             harness.assert_free("x");
         });
     }
 }
 
 #[test]
-fn an_acquire_whose_connection_has_ended_is_not_sent_behind_its_release() {
+fn disconnected_acquire_is_not_resent_after_its_release() {
     Harness::new(3).test(async |harness| {
         harness.nodes[..2].iter().for_each(|node| node.set("x", "other", s(60)));
-        let far = disconnecting(harness, harness.nodes[2].clone(), false, ms(10));
+        let flaky = disconnecting(harness, harness.nodes[2].clone(), false, ms(10));
         let redlock = Redlock::builder(harness.runtime.clone()).nodes(harness.nodes[..2].iter().cloned());
-        redlock.node(far).build().unwrap().try_lock("x", s(10)).await.unwrap_err();
+        redlock.node(flaky).build().unwrap().try_lock("x", s(10)).await.unwrap_err();
         harness.sleep(100).await;
-        assert_eq!((harness.nodes[2].requests(), harness.nodes[2].get("x")), (1, None), "the release alone");
+        assert_eq!(
+            (harness.nodes[2].requests(), harness.nodes[2].get("x")),
+            (1, None),
+            "the node must receive only the release"
+        );
     });
 }
 
 #[test]
-fn nodes_that_reject_end_it_at_once() {
+fn rejection_by_a_majority_fails_the_call_without_retries() {
     Harness::new(3).test(async |harness| {
         harness.nodes[..2].iter().for_each(|node| node.fail_next(100, BackendErrorKind::Rejected));
         let (error, took) = harness.timed(harness.redlock().lock("x", s(10)).retry_forever()).await;
         let error = error.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{error}");
         assert_eq!((attempts(&error), took), (1, ms(0)));
-        // A single node is outvoted.
+        // Repair node 0. Node 1 still rejects requests, but the other two nodes form a quorum.
         harness.nodes[0].fail_next(0, BackendErrorKind::Rejected);
         harness.redlock().try_lock("x", s(10)).await.unwrap().unlock().await.unwrap();
         harness.assert_free("x");
@@ -178,13 +195,14 @@ fn nodes_that_reject_end_it_at_once() {
 }
 
 #[test]
-fn the_late_release_of_a_lost_round_deletes_nothing_that_counts() {
+fn late_release_of_a_failed_attempt_keeps_the_next_attempts_keys() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock_over(|node| {
-            harness.detour(node, |verb| if verb == "release" { ms(400) } else { ms(0) })
+            harness.with_request_delay(node, |verb| if verb == "release" { ms(400) } else { ms(0) })
         });
-        // The first round gets the first node only. Its key is deleted before the second round by a bare
-        // command, but the release is still in flight.
+        // Only node 0 grants the first attempt, and the release of that key is delayed by 400 ms. The test
+        // deletes the key directly, so that the second attempt can acquire node 0 while the old release is
+        // still in flight.
         harness.nodes[1].set("x", "other", ms(100));
         harness.nodes[2].set("x", "other", ms(100));
         let deleting = async {
@@ -202,7 +220,7 @@ fn the_late_release_of_a_lost_round_deletes_nothing_that_counts() {
 }
 
 #[test]
-fn several_resources_are_all_or_nothing() {
+fn multiple_resources_are_locked_all_or_nothing() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let lock = redlock.try_lock(["a", "b"], s(10)).await.unwrap();
@@ -218,7 +236,7 @@ fn several_resources_are_all_or_nothing() {
 }
 
 #[test]
-fn a_lock_knows_how_it_was_won() {
+fn lock_reports_its_votes_attempts_and_validity() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].set("x", "other", s(60));
         harness.nodes[2].delay_replies(ms(5));
@@ -232,7 +250,7 @@ fn a_lock_knows_how_it_was_won() {
 }
 
 #[test]
-fn the_same_seed_draws_the_same_tokens_and_delays() {
+fn same_seed_produces_the_same_lock_tokens_and_retry_delays() {
     let run = |seed| {
         Harness::seeded(seed, 3).test(async |harness| {
             harness.nodes[0].fail_next(6, BackendErrorKind::Transient);

@@ -1,11 +1,13 @@
-//! `max_attempts` is a hard limit on the attempts of a call, whatever triggers them.
+//! Tests `max_attempts`, the hard limit on the number of attempts that one call makes. Unlike `retry_count`,
+//! the limit also counts attempts that follow a release notification or a split vote. Most tests make a lock
+//! unavailable and then read the number of attempts from the call's error.
 
 use futures_util::future::join;
 use redlock_core::{ConfigError, Error, InvalidRequest, LockRequest};
 use redlock_tests::harness::{Harness, attempts, ms, s};
 
-/// Awaits `request` while the lock "x" passes to a new holder every 20 ms. Each change notifies the waiting
-/// call.
+/// Returns how many attempts `request` makes before it fails, while the lock "x" passes to a new holder every
+/// 20 ms. The nodes notify the waiting call of each change, which can trigger another attempt.
 async fn attempts_under_contention(harness: &Harness, request: LockRequest) -> u32 {
     let change_holders = async {
         for holder in 0..100 {
@@ -66,7 +68,7 @@ fn limit_replaces_the_default_retry_count_but_not_an_explicit_limit() {
 }
 
 #[test]
-fn limit_ends_a_call_that_is_queued_behind_a_local_holder() {
+fn limit_applies_to_a_call_queued_behind_a_local_holder() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.builder().max_attempts(3).build().unwrap();
         let _holder = redlock.lock("x", s(10)).await.unwrap().keep_alive();

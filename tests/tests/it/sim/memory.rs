@@ -1,4 +1,7 @@
-//! What an in-memory node does with the requests that wait for it, and with watches.
+//! Tests `MemoryBackend`, the in-memory node on which the other simulated tests run. The tests call a single
+//! node directly, without a lock manager. They check what happens to requests while the node is stopped
+//! (paused, like a process after `SIGSTOP`), and when a watch (a request that waits until keys are free)
+//! completes.
 
 use std::time::Duration;
 
@@ -8,6 +11,7 @@ use redlock_core::{
 };
 use redlock_tests::harness::{Harness, ms, s};
 
+/// Asks `node` for the key "x", always with the same lock token, and with a request timeout of 5 s.
 async fn acquire(node: &MemoryBackend) -> Result<AcquireReply, BackendErrorKind> {
     let (resources, token): (Resources, Token) = ("x".into(), "0".repeat(40).parse().unwrap());
     let request = Acquire::new(&resources, &token, s(60), s(5));
@@ -15,95 +19,97 @@ async fn acquire(node: &MemoryBackend) -> Result<AcquireReply, BackendErrorKind>
 }
 
 #[test]
-fn requests_to_a_stopped_node_are_answered_when_it_starts_or_resumes() {
-    for goes_on in [MemoryBackend::start, MemoryBackend::resume] {
+fn stopped_node_answers_waiting_requests_when_it_resumes() {
+    for resume_node in [MemoryBackend::start, MemoryBackend::resume] {
         for delay in [ms(0), ms(50), ms(2_000)] {
             Harness::new(1).test(async |harness| {
                 let node = &harness.nodes[0];
                 node.delay_requests(delay);
                 node.stop();
-                let going_on = async {
+                let resume_later = async {
                     harness.sleep(1_000).await;
                     assert_eq!(node.get("x"), None);
-                    goes_on(node);
+                    resume_node(node);
                 };
-                let (both, ()) = tokio::join!(
+                let (replies_and_time, ()) = tokio::join!(
                     harness.timed(async { tokio::join!(acquire(node), acquire(node)) }),
-                    going_on
+                    resume_later
                 );
                 assert_eq!(
-                    both,
+                    replies_and_time,
                     ((Ok(AcquireReply::Granted), Ok(AcquireReply::Granted)), delay.max(s(1))),
                     "{delay:?}"
                 );
                 harness.sleep(1).await;
-                harness.assert_at_rest();
+                harness.assert_idle();
             });
         }
     }
 }
 
 #[test]
-fn requests_to_a_stopped_node_fail_at_once_when_it_is_shut_down_and_never_run() {
+fn shutting_down_a_stopped_node_fails_and_discards_waiting_requests() {
     Harness::new(1).test(async |harness| {
         let node = &harness.nodes[0];
         node.stop();
-        let ending = async {
+        let shut_down_later = async {
             harness.sleep(1_000).await;
             node.shut_down();
         };
-        let (failed, ()) = tokio::join!(harness.timed(acquire(node)), ending);
+        let (failed, ()) = tokio::join!(harness.timed(acquire(node)), shut_down_later);
         assert_eq!(failed, (Err(BackendErrorKind::Indeterminate), s(1)));
         node.start();
         assert_eq!(node.get("x"), None);
         assert_eq!(
             harness.timed(acquire(node)).await,
             (Ok(AcquireReply::Granted), ms(0)),
-            "it is not stopped any more"
+            "the restarted node should reply at once"
         );
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_request_that_timed_out_on_a_stopped_node_still_runs_when_it_resumes() {
+fn timed_out_request_still_runs_when_the_stopped_node_resumes() {
     Harness::new(1).test(async |harness| {
         let node = &harness.nodes[0];
         node.stop();
         assert_eq!(harness.timed(acquire(node)).await, (Err(BackendErrorKind::Indeterminate), s(5)));
         node.start();
         assert!(node.get("x").is_some());
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
+/// Waits until all of `names` are free on `node`, with a request timeout of 100 s.
 async fn watch(node: &MemoryBackend, names: &[&str]) -> Result<(), BackendErrorKind> {
     let names = names.iter().copied().collect();
     node.watch(Watch::new(&names, s(100))).await.map_err(|error| error.kind())
 }
 
-/// What ended a watch of two keys of which `x` is held for 60 s, and when.
-fn watched(happens: impl Fn(&Harness)) -> (Result<(), BackendErrorKind>, Duration) {
+/// Watches the keys "x" and "y" on a new node, and returns the result of the watch and how long it took. At
+/// the start, "x" is held with a TTL of 60 s and "y" is free. `event` is called after 1 s.
+fn watch_with_event(event: impl Fn(&Harness)) -> (Result<(), BackendErrorKind>, Duration) {
     let harness = Harness::new(1);
     let node = &harness.nodes[0];
     let watched = harness.run(async {
         node.set("x", "another's", s(60));
         let later = async {
             harness.sleep(1_000).await;
-            happens(&harness);
+            event(&harness);
         };
         let (watched, ()) = tokio::join!(harness.timed(watch(node, &["x", "y"])), later);
         harness.sleep(60_000).await;
         watched
     });
-    assert_eq!(node.requests(), 0, "a watch has a connection of its own");
-    harness.assert_at_rest();
+    assert_eq!(node.requests(), 0, "a watch should not be counted as a request");
+    harness.assert_idle();
     watched
 }
 
 #[test]
-fn an_eager_watch_ends_with_a_change_and_any_other_with_what_is_there_then() {
-    for (eager, ended) in [(true, s(1)), (false, s(30))] {
+fn only_an_eager_watch_completes_when_a_held_key_changes() {
+    for (eager, expected_time) in [(true, s(1)), (false, s(30))] {
         Harness::new(1).test(async |harness| {
             let node = &harness.nodes[0];
             node.set("x", "another's", s(20));
@@ -115,39 +121,39 @@ fn an_eager_watch_ends_with_a_change_and_any_other_with_what_is_there_then() {
             let request = Watch::new(&names, s(100));
             let request = if eager { request.eager() } else { request };
             let ((watched, took), ()) = tokio::join!(harness.timed(node.watch(request)), later);
-            assert_eq!((watched.is_ok(), took), (true, ended));
+            assert_eq!((watched.is_ok(), took), (true, expected_time));
         });
     }
 }
 
 #[test]
-fn a_watch_ends_with_whatever_frees_its_last_key() {
-    assert_eq!(watched(|_| {}), (Ok(()), s(60)), "the expiry");
-    assert_eq!(watched(|harness| harness.nodes[0].remove("x")), (Ok(()), s(1)));
-    assert_eq!(watched(|harness| harness.nodes[0].clear()), (Ok(()), s(1)));
-    assert_eq!(watched(|harness| harness.nodes[0].remove("y")), (Ok(()), s(60)));
-    let shortened = watched(|harness| harness.nodes[0].set("x", "another's", s(3)));
+fn watch_completes_when_its_last_key_is_removed_or_expires() {
+    assert_eq!(watch_with_event(|_| {}), (Ok(()), s(60)), "the watch should complete when the key expires");
+    assert_eq!(watch_with_event(|harness| harness.nodes[0].remove("x")), (Ok(()), s(1)));
+    assert_eq!(watch_with_event(|harness| harness.nodes[0].clear()), (Ok(()), s(1)));
+    assert_eq!(watch_with_event(|harness| harness.nodes[0].remove("y")), (Ok(()), s(60)));
+    let shortened = watch_with_event(|harness| harness.nodes[0].set("x", "another's", s(3)));
     assert_eq!(shortened, (Ok(()), s(4)));
-    let lengthened = watched(|harness| harness.nodes[0].set("y", "another's", s(70)));
+    let lengthened = watch_with_event(|harness| harness.nodes[0].set("y", "another's", s(70)));
     assert_eq!(lengthened, (Ok(()), s(71)));
 }
 
 #[test]
-fn a_watch_fails_with_its_node_and_takes_part_in_its_delays_and_failures() {
-    let lost = (Err(BackendErrorKind::Indeterminate), s(1));
-    assert_eq!(watched(|harness| harness.nodes[0].shut_down()), lost);
-    let failed = watched(|harness| {
+fn watch_is_subject_to_the_failures_and_delays_of_its_node() {
+    let connection_lost = (Err(BackendErrorKind::Indeterminate), s(1));
+    assert_eq!(watch_with_event(|harness| harness.nodes[0].shut_down()), connection_lost);
+    let failed = watch_with_event(|harness| {
         harness.nodes[0].fail_next(1, BackendErrorKind::Transient);
         harness.nodes[0].remove("x");
     });
     assert_eq!(failed, (Err(BackendErrorKind::Transient), s(1)));
-    let late = watched(|harness| {
+    let late = watch_with_event(|harness| {
         harness.nodes[0].delay_requests(s(2));
         harness.nodes[0].delay_replies(s(3));
         harness.nodes[0].remove("x");
     });
     assert_eq!(late, (Ok(()), s(6)));
-    let stopped = watched(|harness| {
+    let stopped = watch_with_event(|harness| {
         let node = harness.nodes[0].clone();
         node.stop();
         node.remove("x");
@@ -161,14 +167,14 @@ fn a_watch_fails_with_its_node_and_takes_part_in_its_delays_and_failures() {
 }
 
 #[test]
-fn a_watch_ends_at_its_timeout_and_at_once_when_its_node_is_down() {
+fn watch_fails_at_its_timeout_or_at_once_if_the_node_is_down() {
     Harness::new(1).test(async |harness| {
         let node = &harness.nodes[0];
         node.set("x", "another's", s(600));
         assert_eq!(harness.timed(watch(node, &["x"])).await, (Err(BackendErrorKind::Indeterminate), s(100)));
         assert_eq!(harness.timed(watch(node, &["y"])).await, (Ok(()), s(0)));
         assert!(harness.cancel_after(s(1), watch(node, &["x"])).await.is_none());
-        harness.assert_at_rest();
+        harness.assert_idle();
         node.shut_down();
         assert_eq!(harness.timed(watch(node, &["y"])).await, (Err(BackendErrorKind::Indeterminate), s(0)));
     });

@@ -1,4 +1,7 @@
-//! Notes of holders: they come and go with their locks, and no lock depends on them.
+//! Tests notes, the short texts that a holder can store next to its lock to tell other clients who holds it.
+//! A note must be written, extended and removed together with its lock. Notes are only informational, so a
+//! node that fails to store them must not delay or break a lock. The tests read the notes directly from the
+//! in-memory nodes, through `inspect`, and from the errors of refused calls.
 
 use std::future::pending;
 
@@ -6,43 +9,46 @@ use redlock_core::{
     Acquire, AcquireReply, Annotate, BackendError, BackendErrorKind, ConfigError, Error, Extend, Inspect,
     InvalidRequest, KeyState, LockBackend, MemoryBackend, Note, Release, ReleaseReply, Replace, async_trait,
 };
-use redlock_tests::harness::{Harness, Plain, ms, s};
+use redlock_tests::harness::{Harness, MinimalBackend, ms, s};
 
 const NOTE: &str = "build-3 pid 42: nightly report";
 
 #[test]
-fn a_note_comes_and_goes_with_the_lock() {
-    for drops in [false, true] {
+fn note_is_written_with_the_lock_and_removed_on_release() {
+    for ends_by_drop in [false, true] {
         Harness::new(3).test(async |harness| {
             let redlock = harness.builder().note(NOTE).build().unwrap();
             let lock = redlock.lock(["a", "b"], s(10)).await.unwrap();
             assert_eq!(
-                [notes(harness, "a"), notes(harness, "b")],
+                [stored_notes(harness, "a"), stored_notes(harness, "b")],
                 [vec![Some(NOTE.to_owned()); 3], vec![Some(NOTE.to_owned()); 3]]
             );
-            assert_eq!(shown(harness, "a").await, vec![Some(NOTE.to_owned()); 3]);
-            if drops {
+            assert_eq!(inspected_notes(harness, "a").await, vec![Some(NOTE.to_owned()); 3]);
+            if ends_by_drop {
                 drop(lock);
                 harness.sleep(1).await;
             } else {
                 lock.unlock().await.unwrap();
             }
-            assert_eq!([notes(harness, "a"), notes(harness, "b")], [vec![None; 3], vec![None; 3]]);
+            assert_eq!(
+                [stored_notes(harness, "a"), stored_notes(harness, "b")],
+                [vec![None; 3], vec![None; 3]]
+            );
             harness.assert_free("a");
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn whoever_asks_sees_who_holds_a_lock_or_a_permit() {
+fn inspect_shows_the_holder_of_a_lock_and_the_free_permits() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         assert_eq!(redlock.inspect("x").await.unwrap(), KeyState::Free);
         let lock = redlock.lock("x", s(10)).note(NOTE).await.unwrap();
         harness.sleep(1_000).await;
         let KeyState::Held { holder, remaining, note, .. } = redlock.inspect("x").await.unwrap() else {
-            panic!("it is held");
+            panic!("the lock should be held");
         };
         assert_eq!(
             (holder.as_str(), remaining, note.as_deref()),
@@ -58,109 +64,113 @@ fn whoever_asks_sees_who_holds_a_lock_or_a_permit() {
 }
 
 #[test]
-fn a_note_expires_with_a_lock_that_is_forgotten() {
+fn note_expires_together_with_a_forgotten_lock() {
     Harness::new(3).test(async |harness| {
         harness.redlock().lock("x", s(10)).note(NOTE).await.unwrap().forget();
         harness.sleep(9_999).await;
-        assert_eq!(notes(harness, "x"), vec![Some(NOTE.to_owned()); 3]);
+        assert_eq!(stored_notes(harness, "x"), vec![Some(NOTE.to_owned()); 3]);
         harness.sleep(1).await;
-        assert_eq!(notes(harness, "x"), vec![None; 3]);
+        assert_eq!(stored_notes(harness, "x"), vec![None; 3]);
     });
 }
 
 #[test]
-fn a_note_stays_with_a_lock_that_is_kept() {
-    for drops in [false, true] {
+fn note_remains_while_the_lock_is_kept_for_its_min_hold() {
+    for ends_by_drop in [false, true] {
         Harness::new(3).test(async |harness| {
             let lock = harness.redlock().lock("x", s(1)).min_hold(s(10)).note(NOTE).await.unwrap();
-            if drops {
+            if ends_by_drop {
                 drop(lock);
             } else {
                 lock.unlock().await.unwrap();
             }
             harness.sleep(10_000).await;
-            assert_eq!(notes(harness, "x"), vec![Some(NOTE.to_owned()); 3]);
+            assert_eq!(stored_notes(harness, "x"), vec![Some(NOTE.to_owned()); 3]);
             harness.sleep(200).await;
-            assert_eq!(notes(harness, "x"), vec![None; 3]);
+            assert_eq!(stored_notes(harness, "x"), vec![None; 3]);
             harness.assert_free("x");
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn a_note_lives_on_with_each_extension_also_where_the_keys_were_lost() {
+fn extension_renews_the_note_and_restores_it_after_a_restart() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(10)).note(NOTE).await.unwrap();
         harness.nodes[1].restart_empty();
         let guard = lock.keep_alive();
         harness.sleep(60_000).await;
         assert!(guard.is_valid());
-        assert_eq!(shown(harness, "x").await, vec![Some(NOTE.to_owned()); 3]);
+        assert_eq!(inspected_notes(harness, "x").await, vec![Some(NOTE.to_owned()); 3]);
         guard.unlock().await.unwrap();
-        assert_eq!(notes(harness, "x"), vec![None; 3]);
+        assert_eq!(stored_notes(harness, "x"), vec![None; 3]);
     });
 }
 
 #[test]
-fn locks_without_a_note_send_nothing_and_those_with_one_a_request_each_time() {
+fn note_costs_one_extra_request_per_operation() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
-        for (noted, requests) in [(false, 3), (true, 6)] {
+        for (has_note, requests) in [(false, 3), (true, 6)] {
             let before = harness.requests();
             let request = redlock.lock("x", s(10));
-            let mut lock = if noted { request.note(NOTE) } else { request }.await.unwrap();
+            let mut lock = if has_note { request.note(NOTE) } else { request }.await.unwrap();
             lock.extend(s(10)).await.unwrap();
             lock.unlock().await.unwrap();
             let sent: Vec<_> = harness.requests().iter().zip(before).map(|(now, then)| now - then).collect();
-            assert_eq!(sent, [requests; 3], "{noted}");
+            assert_eq!(sent, [requests; 3], "{has_note}");
         }
     });
 }
 
-/// Whatever becomes of the notes, a lock takes the time that it takes without.
+/// Whether the requests that write a note hang, fail or panic, each lock operation still takes one round
+/// trip. No background task remains after the node timeout.
 #[test]
-fn a_node_that_does_not_take_notes_neither_delays_a_lock_nor_keeps_requests_for_long() {
-    for way in [Way::Hangs, Way::Fails, Way::Panics] {
+fn failing_note_requests_do_not_delay_lock_operations() {
+    for failure in [NoteFailure::Hangs, NoteFailure::Fails, NoteFailure::Panics] {
         Harness::new(3).test(async |harness| {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(3)));
-            let redlock = harness.builder_over(|node| Noteless(node, way)).note(NOTE).build().unwrap();
+            let redlock = harness.builder_over(|node| Noteless(node, failure)).note(NOTE).build().unwrap();
             let (lock, took) = harness.timed(redlock.lock("x", s(10))).await;
-            assert_eq!(took, ms(3), "{way:?}");
+            assert_eq!(took, ms(3), "{failure:?}");
             let mut lock = lock.unwrap();
             let (extended, took) = harness.timed(lock.extend(s(10))).await;
-            assert!(extended.is_ok() && took == ms(3), "{way:?}: {extended:?}, {took:?}");
+            assert!(extended.is_ok() && took == ms(3), "{failure:?}: {extended:?}, {took:?}");
             let (unlocked, took) = harness.timed(lock.unlock()).await;
-            assert!(unlocked.is_ok() && took == ms(3), "{way:?}: {unlocked:?}, {took:?}");
-            // The node timeout.
+            assert!(unlocked.is_ok() && took == ms(3), "{failure:?}: {unlocked:?}, {took:?}");
+            // Wait for the node timeout, after which the lock manager abandons the note requests that hang.
             harness.sleep(500).await;
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn a_silent_node_gets_no_notes() {
+fn notes_are_not_sent_to_an_unresponsive_node() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.builder().note(NOTE).build().unwrap();
         let mut lock = redlock.lock("x", s(10)).await.unwrap();
         harness.nodes[0].stop();
         lock.extend(s(10)).await.unwrap();
-        // Its timeout shows that it is silent.
+        // Wait until the extension times out on node 0, so that the lock manager considers the node
+        // unresponsive.
         harness.sleep(1_000).await;
         let before = harness.nodes[0].requests();
         lock.extend(s(10)).await.unwrap();
-        assert_eq!(harness.nodes[0].requests() - before, 1, "the extension");
+        assert_eq!(harness.nodes[0].requests() - before, 1, "only the extension should be sent");
         harness.nodes[0].resume();
         harness.sleep(1_000).await;
         lock.extend(s(10)).await.unwrap();
         lock.extend(s(10)).await.unwrap();
-        assert_eq!(shown(harness, "x").await, vec![Some(NOTE.to_owned()); 3]);
+        assert_eq!(inspected_notes(harness, "x").await, vec![Some(NOTE.to_owned()); 3]);
     });
 }
 
+/// A refused `try_lock` spends a second round trip on reading the holder's note only if the call has a note
+/// itself. The line break in the holder's note is escaped in the error.
 #[test]
-fn who_is_refused_and_has_a_note_learns_of_the_holders() {
+fn refused_call_with_a_note_reports_the_note_of_the_holder() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(3)));
         let holder = harness.builder().note("a\nb").build().unwrap();
@@ -171,7 +181,7 @@ fn who_is_refused_and_has_a_note_learns_of_the_holders() {
         let (refused, took) = harness.timed(redlock.try_lock("x", s(10))).await;
         let error = refused.unwrap_err();
         assert_eq!(error.report().unwrap().holder_note(), None);
-        assert_eq!(took, ms(3), "one trip");
+        assert_eq!(took, ms(3), "a call without a note should take one round trip");
         let text = format!("\"x\" is held by another client, {} (1 attempt; ", lock.token().prefix());
         assert!(error.to_string().starts_with(&text), "{error}");
         let without: Vec<_> = harness.requests().iter().zip(before).map(|(now, then)| now - then).collect();
@@ -179,7 +189,7 @@ fn who_is_refused_and_has_a_note_learns_of_the_holders() {
         let before = harness.requests();
         let (refused, took) = harness.timed(redlock.try_lock("x", s(10)).note(NOTE)).await;
         let error = refused.unwrap_err();
-        assert_eq!(took, ms(6), "it asks for the note");
+        assert_eq!(took, ms(6), "reading the holder's note should take a second round trip");
         let report = error.report().unwrap();
         assert_eq!(report.holder_note(), Some("a\\nb"));
         assert_eq!(report.holder.as_ref().unwrap().prefix, lock.token().prefix());
@@ -191,7 +201,7 @@ fn who_is_refused_and_has_a_note_learns_of_the_holders() {
 }
 
 #[test]
-fn a_holder_without_a_note_is_named_by_its_token() {
+fn holder_without_a_note_is_identified_by_its_token_prefix() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();
         let error = harness.redlock().try_lock("x", s(10)).note(NOTE).await.unwrap_err();
@@ -202,10 +212,10 @@ fn a_holder_without_a_note_is_named_by_its_token() {
 }
 
 #[test]
-fn the_search_for_the_holder_ends_with_the_node_timeout_and_the_acquire_timeout() {
+fn reading_the_holder_note_respects_node_and_acquire_timeouts() {
     Harness::new(3).test(async |harness| {
         let _lock = harness.redlock().lock("x", s(10)).await.unwrap();
-        let builder = harness.builder_over(|node| Noteless(node, Way::Hangs));
+        let builder = harness.builder_over(|node| Noteless(node, NoteFailure::Hangs));
         let redlock = builder.note(NOTE).node_timeout(ms(300)).build().unwrap();
         let (refused, took) = harness.timed(redlock.try_lock("x", s(10))).await;
         assert!(matches!(refused, Err(Error::Contended(_))), "{refused:?}");
@@ -218,28 +228,32 @@ fn the_search_for_the_holder_ends_with_the_node_timeout_and_the_acquire_timeout(
 }
 
 #[test]
-fn a_lock_that_was_handed_over_has_the_note_of_its_taker() {
+fn transferred_lock_gets_the_note_of_its_new_holder() {
     Harness::new(3).test(async |harness| {
         let giver = harness.builder().note("giver").build().unwrap();
         let taker = harness.builder().note("taker").build().unwrap();
         let parts = giver.lock("x", s(10)).await.unwrap().into_parts();
-        assert_eq!(shown(harness, "x").await, vec![Some("giver".to_owned()); 3]);
+        assert_eq!(inspected_notes(harness, "x").await, vec![Some("giver".to_owned()); 3]);
         let lock = taker.from_parts(&parts).await.unwrap();
-        assert_eq!(shown(harness, "x").await, vec![Some("taker".to_owned()); 3]);
+        assert_eq!(inspected_notes(harness, "x").await, vec![Some("taker".to_owned()); 3]);
 
         let lock = harness.redlock().from_parts(&lock.into_parts()).await.unwrap();
-        assert_eq!(shown(harness, "x").await, vec![None; 3], "it has none");
+        assert_eq!(
+            inspected_notes(harness, "x").await,
+            vec![None; 3],
+            "the new holder has no note, so none should be shown"
+        );
         assert!(lock.is_valid());
     });
 }
 
 #[test]
-fn a_note_needs_nodes_that_can_store_it() {
+fn note_is_rejected_if_a_backend_does_not_support_notes() {
     Harness::new(3).test(async |harness| {
-        let error = harness.builder_over(Plain).note(NOTE).build().unwrap_err();
+        let error = harness.builder_over(MinimalBackend).note(NOTE).build().unwrap_err();
         assert!(matches!(&error, ConfigError::NotesUnsupported { node } if node == "node 0"), "{error:?}");
         assert_eq!(error.to_string(), "the backend of node 0 does not support notes");
-        let redlock = harness.redlock_over(Plain);
+        let redlock = harness.redlock_over(MinimalBackend);
         let error = redlock.lock("x", s(10)).note(Note::of_process("x")).await.unwrap_err();
         assert!(
             matches!(&error, Error::InvalidRequest(InvalidRequest::NotesUnsupported { node }) if node == "node 0"),
@@ -250,13 +264,14 @@ fn a_note_needs_nodes_that_can_store_it() {
     });
 }
 
-/// What is stored on each node, whoever holds the key.
-fn notes(harness: &Harness, name: &str) -> Vec<Option<String>> {
+/// Returns the note that each node stores for `name`, even if the note's author no longer holds the key.
+fn stored_notes(harness: &Harness, name: &str) -> Vec<Option<String>> {
     harness.nodes.iter().map(|node| node.note(name)).collect()
 }
 
-/// What each node shows.
-async fn shown(harness: &Harness, name: &str) -> Vec<Option<String>> {
+/// Returns the note that `inspect` reports for `name` on each node. Unlike `stored_notes`, this includes only
+/// a note that belongs to the key's current holder.
+async fn inspected_notes(harness: &Harness, name: &str) -> Vec<Option<String>> {
     let mut notes = Vec::new();
     for node in &harness.nodes {
         let states = node.inspect(Inspect::new(&name.into(), s(1)).with_notes()).await.unwrap();
@@ -268,24 +283,25 @@ async fn shown(harness: &Harness, name: &str) -> Vec<Option<String>> {
     notes
 }
 
-/// How a node refuses notes.
+/// How a `Noteless` node fails when it is asked to write or read a note.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Way {
+pub(crate) enum NoteFailure {
     Hangs,
     Fails,
     Panics,
 }
 
-/// A node that locks, and does nothing else.
+/// A node that handles locks normally and claims to support notes, but fails every `annotate` and `inspect`
+/// request in the given way.
 #[derive(Debug)]
-pub(crate) struct Noteless(pub(crate) MemoryBackend, pub(crate) Way);
+pub(crate) struct Noteless(pub(crate) MemoryBackend, pub(crate) NoteFailure);
 
 impl Noteless {
     async fn fail<T>(&self) -> Result<T, BackendError> {
         match self.1 {
-            Way::Hangs => pending().await,
-            Way::Fails => Err(BackendError::new(BackendErrorKind::Indeterminate, "no notes today")),
-            Way::Panics => panic!("no notes"),
+            NoteFailure::Hangs => pending().await,
+            NoteFailure::Fails => Err(BackendError::new(BackendErrorKind::Indeterminate, "no notes today")),
+            NoteFailure::Panics => panic!("no notes"),
         }
     }
 }
@@ -321,8 +337,10 @@ impl LockBackend for Noteless {
     }
 }
 
+/// Readers share one note per key, which the most recent reader overwrites. A refused writer sees that note
+/// in its error.
 #[test]
-fn readers_have_the_note_of_the_last_one_and_a_writer_learns_of_it() {
+fn shared_lock_shows_the_note_of_its_latest_reader() {
     Harness::new(3).test(async |harness| {
         let read = |note| harness.redlock().lock("x", s(10)).shared().note(note).into_future();
         let first = read("first").await.unwrap();

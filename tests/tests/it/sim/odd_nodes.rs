@@ -1,11 +1,12 @@
-//! A node in memory that refuses some requests.
+//! A faulty backend for tests that need a release to keep failing. It wraps an in-memory node, fails the
+//! releases of one particular resource, and passes on all other acquires, extensions and releases.
 
 use redlock_core::{
     Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, LockBackend, MemoryBackend, Release,
     ReleaseReply, async_trait,
 };
 
-/// A node that does not release the resource "stubborn".
+/// A node that fails with a transient error whenever a release includes the resource "stubborn".
 #[derive(Debug)]
 pub(crate) struct Stubborn(pub(crate) MemoryBackend);
 

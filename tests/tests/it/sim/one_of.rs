@@ -1,4 +1,6 @@
-//! Locks on one of several names, and semaphores, which are made of them.
+//! Tests `lock_any`, which acquires any one of several names, and semaphores, which use `lock_any` with one
+//! name per permit. The tests occupy some or all of the names, and check which name a call gets, how long it
+//! waits, and how it fails.
 
 use std::{
     collections::BTreeSet,
@@ -7,33 +9,36 @@ use std::{
 
 use futures_util::future::{join, join_all};
 use redlock_core::{Error, InvalidRequest, Lock, LockRequest, MemoryBackend, Redlock, Runtime};
-use redlock_tests::harness::{Harness, Plain, attempts, ms, s};
+use redlock_tests::harness::{Harness, MinimalBackend, attempts, ms, s};
 
-use crate::sim::queue::{assert_nobody_queues, queued, task};
+use crate::sim::queue::{assert_queues_empty, queued, task};
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
-/// A request whose delays are far longer than any test, so that only a report can end one.
-fn patient(redlock: &Redlock) -> LockRequest {
+/// Returns a request for any of `NAMES` whose retry delay is far longer than any test. If the call acquires a
+/// name after waiting, it must therefore have been woken, and cannot have found the name by polling.
+fn request_without_polling(redlock: &Redlock) -> LockRequest {
     redlock.lock_any(NAMES, s(60)).retry_forever().retry_delay(s(100_000)).retry_jitter(ms(0))
 }
 
+/// Returns the name that `lock` has acquired.
 fn name(lock: &Lock) -> String {
     lock.resources().iter().collect()
 }
 
-async fn all_held(redlock: &Redlock) -> Vec<Lock> {
+/// Acquires all of `NAMES` with concurrent calls of `lock_any`, one for each name.
+async fn acquire_all(redlock: &Redlock) -> Vec<Lock> {
     let calls = NAMES.map(|_| redlock.lock_any(NAMES, s(60)).into_future());
     join_all(calls).await.into_iter().map(Result::unwrap).collect()
 }
 
 #[test]
-fn each_call_gets_another_name_until_all_are_held() {
+fn concurrent_calls_get_distinct_names_until_all_are_held() {
     for seed in 0..20 {
         Harness::seeded(seed, 3).test(async |harness| {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
             let redlock = harness.redlock();
-            let held = all_held(&redlock).await;
+            let held = acquire_all(&redlock).await;
             assert_eq!(held.iter().map(name).collect::<BTreeSet<_>>(), NAMES.map(str::to_owned).into());
             for lock in &held {
                 assert_eq!(harness.holding(&name(lock), lock.token().as_str()), 3);
@@ -44,14 +49,14 @@ fn each_call_gets_another_name_until_all_are_held() {
             for lock in held {
                 lock.unlock().await.unwrap();
             }
-            assert_nobody_queues(&redlock);
+            assert_queues_empty(&redlock);
         });
     }
 }
 
 #[test]
-fn a_single_attempt_finds_the_only_free_name_and_says_what_it_took() {
-    let mut taken = BTreeSet::new();
+fn call_without_retries_finds_the_only_free_name() {
+    let mut attempt_counts = BTreeSet::new();
     for seed in 0..30 {
         Harness::seeded(seed, 3).test(async |harness| {
             let names: Vec<String> = (0..16).map(|number| format!("gpu:{number}")).collect();
@@ -63,22 +68,26 @@ fn a_single_attempt_finds_the_only_free_name_and_says_what_it_took() {
             let lock = lock.unwrap();
             assert_eq!(name(&lock), "gpu:0");
             assert!(took <= ms(4), "{took:?}");
-            taken.insert(lock.attempts());
+            attempt_counts.insert(lock.attempts());
         });
     }
-    assert_eq!(taken, [1, 2].into(), "it begins with one at random");
+    assert_eq!(
+        attempt_counts,
+        [1, 2].into(),
+        "the first name is a random guess, so it should sometimes be the free one"
+    );
 }
 
 #[test]
-fn a_name_that_is_released_goes_to_who_has_waited_longest() {
+fn released_name_goes_to_the_longest_waiting_call() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
         let (redlock, others) = (harness.redlock(), harness.redlock());
-        let held = all_held(&others).await;
+        let held = acquire_all(&others).await;
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();
         for number in 0..NAMES.len() {
-            let call = queued(patient(&redlock)).await;
+            let call = queued(request_without_polling(&redlock)).await;
             let order = order.clone();
             tasks.push(task(harness, async move {
                 let lock = call.await.unwrap();
@@ -91,19 +100,22 @@ fn a_name_that_is_released_goes_to_who_has_waited_longest() {
             let released = name(&lock);
             lock.unlock().await.unwrap();
             harness.sleep(20).await;
-            assert!(harness.nodes[0].get(&released).is_some(), "somebody has it by now");
+            assert!(
+                harness.nodes[0].get(&released).is_some(),
+                "a waiter should have acquired the released name"
+            );
         }
         let locks = join_all(tasks).await;
         assert_eq!(*order.lock().unwrap(), [0, 1, 2, 3]);
         assert_eq!(locks.iter().map(name).collect::<BTreeSet<_>>().len(), NAMES.len());
         drop(locks);
         redlock.idle().await;
-        assert_nobody_queues(&redlock);
+        assert_queues_empty(&redlock);
     });
 }
 
 #[test]
-fn of_two_that_want_the_last_one_at_the_same_instant_one_gets_it() {
+fn exactly_one_of_two_racing_calls_gets_the_last_name() {
     for seed in 0..50 {
         Harness::seeded(seed, 3).test(async |harness| {
             for node in &harness.nodes {
@@ -118,10 +130,10 @@ fn of_two_that_want_the_last_one_at_the_same_instant_one_gets_it() {
 }
 
 #[test]
-fn nodes_that_can_only_lock_are_asked_for_one_name_after_the_other() {
+fn names_are_tried_one_by_one_if_nodes_cannot_inspect() {
     Harness::new(3).test(async |harness| {
-        let redlock = harness.redlock_over(Plain);
-        let mut held = all_held(&redlock).await;
+        let redlock = harness.redlock_over(MinimalBackend);
+        let mut held = acquire_all(&redlock).await;
         let request = redlock.lock_any(NAMES, s(60));
         let error = request.clone().retry_count(0).await.unwrap_err();
         assert_eq!(attempts(&error), 4, "{error}");
@@ -132,20 +144,22 @@ fn nodes_that_can_only_lock_are_asked_for_one_name_after_the_other() {
     });
 }
 
+/// While all names are held, a call fails with `Contended` within its timeout. When a majority of the nodes
+/// is down, it fails with `NoQuorum` instead, and sends only a few requests.
 #[test]
-fn a_wait_has_its_bound_and_silent_nodes_are_no_contention() {
+fn failed_call_distinguishes_held_names_from_nodes_that_are_down() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
-        let held = all_held(&redlock).await;
+        let held = acquire_all(&redlock).await;
         let (error, took) = harness.timed(redlock.lock_any(NAMES, s(10)).acquire_timeout(ms(700))).await;
         assert!(matches!(error, Err(Error::Contended(_))), "{error:?}");
         assert!((ms(600)..=ms(701)).contains(&took), "{took:?}");
-        // A call that waits behind others learns why as well.
-        let _first = queued(patient(&redlock)).await;
+        // A call that spends its time queued behind another call must also fail with `Contended`.
+        let _first = queued(request_without_polling(&redlock)).await;
         let (error, took) = harness.timed(redlock.lock_any(NAMES, s(10)).acquire_timeout(ms(700))).await;
         assert!(matches!(error, Err(Error::Contended(_))), "{error:?}");
         assert!((ms(600)..=ms(701)).contains(&took), "{took:?}");
-        // Without any delay, it still asks the nodes.
+        // A call with an empty list of retry delays cannot wait in the queue, but it still asks the nodes.
         let error = redlock.lock_any(NAMES, s(10)).retry_delays(|| []).await.unwrap_err();
         assert!(matches!(error, Error::Contended(_)), "{error}");
         drop(held);
@@ -159,7 +173,7 @@ fn a_wait_has_its_bound_and_silent_nodes_are_no_contention() {
 }
 
 #[test]
-fn a_cancelled_call_leaves_neither_a_key_nor_a_place() {
+fn cancelled_call_leaves_no_key_and_no_queue_entry() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
         let redlock = harness.redlock();
@@ -169,24 +183,25 @@ fn a_cancelled_call_leaves_neither_a_key_nor_a_place() {
                 lock.unwrap().unlock().await.unwrap();
             }
         }
-        let held = all_held(&redlock).await;
-        assert!(harness.cancel_after(ms(50), patient(&redlock)).await.is_none());
+        let held = acquire_all(&redlock).await;
+        assert!(harness.cancel_after(ms(50), request_without_polling(&redlock)).await.is_none());
         drop(held);
         redlock.idle().await;
         NAMES.iter().for_each(|name| harness.assert_free(name));
-        assert_nobody_queues(&redlock);
+        assert_queues_empty(&redlock);
     });
 }
 
 #[test]
-fn a_semaphore_never_has_more_holders_than_permits_also_when_their_number_changes() {
+fn semaphore_with_mixed_permit_counts_never_exceeds_the_larger_count() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
-        // How many there are, and how many there were at most.
+        // The current number of holders, and the highest number so far.
         let holders = Arc::new(Mutex::new((0, 0)));
         let mut tasks = Vec::new();
         for client in 0..12 {
-            // Half of the fleet has been deployed.
+            // The clients disagree on the number of permits, as they would halfway through a rolling
+            // deployment.
             let permits = if client % 2 == 0 { 3 } else { 5 };
             let semaphore = harness.redlock().semaphore("exports", permits);
             let (holders, runtime) = (holders.clone(), harness.runtime.clone());
@@ -213,7 +228,7 @@ fn a_semaphore_never_has_more_holders_than_permits_also_when_their_number_change
 }
 
 #[test]
-fn a_permit_is_a_plain_lock_with_a_documented_name() {
+fn semaphore_permit_is_an_ordinary_lock_with_a_documented_name() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.builder().key_prefix("locks:").build().unwrap();
         let exports = redlock.semaphore("exports", 2);
@@ -233,15 +248,16 @@ fn a_permit_is_a_plain_lock_with_a_documented_name() {
     });
 }
 
-/// Nodes that can only lock, such as a Cluster whose names are in several slots.
+/// If the nodes cannot inspect all names at once, as in a Cluster where the names are in different slots, the
+/// call has to try the names one by one. It must stop at its timeout, even if it has not tried them all.
 #[test]
-fn one_of_many_names_keeps_to_the_time_of_the_call() {
+fn trying_many_names_one_by_one_stops_at_the_acquire_timeout() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(5)));
         for node in &harness.nodes {
             (1..=100).for_each(|permit| node.set(format!("exports:permit:{permit}"), "other", s(600)));
         }
-        let exports = harness.redlock_over(Plain).semaphore("exports", 100);
+        let exports = harness.redlock_over(MinimalBackend).semaphore("exports", 100);
         let (refused, took) = harness.timed(exports.lock(s(10)).acquire_timeout(ms(200))).await;
         assert!(matches!(refused, Err(Error::Contended(_))) && took < ms(220), "{took:?}: {refused:?}");
     });

@@ -1,58 +1,64 @@
-//! Nodes that lead to the same server share one vote.
+//! Tests that a server gets only one vote, even if several nodes (entries in the lock manager's list) point
+//! to it. Otherwise a server that is listed twice could form a quorum of three nodes by itself. The tests
+//! list clones of the same in-memory server under different names.
 
 use redlock_core::{BackendErrorKind, Error, NodeOutcome, Redlock};
-use redlock_tests::harness::{Harness, answers, attempts, ms, s};
+use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s};
 
-/// A manager whose nodes lead to the given nodes of the harness.
-fn leading_to(harness: &Harness, nodes: &[usize]) -> Redlock {
-    let nodes =
-        (0..).zip(nodes).map(|(number, to)| harness.nodes[*to].clone().with_name(format!("way {number}")));
+/// Builds a lock manager with one node for each entry of `servers`. An entry is an index into
+/// `harness.nodes`, so a repeated index lists the same server twice. The nodes are named "way 0", "way 1" and
+/// so on.
+fn redlock_with_servers(harness: &Harness, servers: &[usize]) -> Redlock {
+    let nodes = (0..)
+        .zip(servers)
+        .map(|(number, server)| harness.nodes[*server].clone().with_name(format!("way {number}")));
     Redlock::builder(harness.runtime.clone()).nodes(nodes).entropy(harness.sim.entropy()).build().unwrap()
 }
 
 #[test]
-fn one_server_is_no_majority_of_three_and_the_error_has_the_reason() {
+fn server_listed_twice_cannot_form_a_quorum_alone() {
     Harness::new(2).test(async |harness| {
         harness.nodes[1].shut_down();
-        let error = leading_to(harness, &[0, 0, 1]).lock("a", s(10)).await.unwrap_err();
+        let error = redlock_with_servers(harness, &[0, 0, 1]).lock("a", s(10)).await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");
         let reason = "way 1: rejected: the same server as way 0, which has already voted";
         assert!(error.to_string().contains(reason), "{error}");
         harness.assert_free("a");
         harness.nodes[1].start();
-        let lock = leading_to(harness, &[0, 0, 1]).lock("a", s(10)).await.unwrap();
+        let lock = redlock_with_servers(harness, &[0, 0, 1]).lock("a", s(10)).await.unwrap();
         assert_eq!(harness.values("a"), [(); 2].map(|()| Some(lock.token().as_str().to_owned())));
         lock.unlock().await.unwrap();
         harness.assert_free("a");
-        // Until the possible keys on the node that was down have been removed.
+        // The failed call may have left keys on the server that was down. Wait until the background releases
+        // of those keys have finished.
         harness.sleep(20_000).await;
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn nodes_that_leave_no_quorum_of_servers_are_a_mistake_of_configuration() {
+fn too_few_distinct_servers_for_a_quorum_fail_without_retries() {
     Harness::new(2).test(async |harness| {
-        for nodes in [&[0, 0, 0][..], &[0, 0], &[0, 0, 0, 1], &[0, 1, 0, 1, 0]] {
-            let redlock = leading_to(harness, nodes);
+        for servers in [&[0, 0, 0][..], &[0, 0], &[0, 0, 0, 1], &[0, 1, 0, 1, 0]] {
+            let redlock = redlock_with_servers(harness, servers);
             let error = redlock.lock("a", s(10)).retry_forever().await.unwrap_err();
-            assert!(matches!(error, Error::Rejected(_)) && attempts(&error) == 1, "{nodes:?}: {error}");
+            assert!(matches!(error, Error::Rejected(_)) && attempts(&error) == 1, "{servers:?}: {error}");
             harness.sleep(1).await;
             harness.assert_free("a");
         }
-        // Two servers are a quorum of three nodes.
-        drop(leading_to(harness, &[0, 1, 0]).lock("a", s(10)).await.unwrap());
+        // With three nodes, the quorum is two, so two distinct servers are enough.
+        drop(redlock_with_servers(harness, &[0, 1, 0]).lock("a", s(10)).await.unwrap());
     });
 }
 
 #[test]
-fn extensions_and_hand_overs_count_a_server_once_too() {
+fn extension_and_transfer_count_a_duplicate_server_once() {
     Harness::new(2).test(async |harness| {
-        let redlock = leading_to(harness, &[0, 0, 1]);
+        let redlock = redlock_with_servers(harness, &[0, 0, 1]);
         let mut lock = redlock.lock("a", s(10)).await.unwrap();
         harness.nodes[1].shut_down();
         let error = lock.extend(s(10)).await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)) && answers(&error).contains('g'), "{error}");
+        assert!(matches!(error, Error::NoQuorum(_)) && outcome_codes(&error).contains('g'), "{error}");
         harness.nodes[1].start();
         lock.extend(s(10)).await.unwrap();
         let parts = lock.into_parts();
@@ -64,11 +70,11 @@ fn extensions_and_hand_overs_count_a_server_once_too() {
 }
 
 #[test]
-fn the_order_of_the_replies_does_not_matter() {
+fn duplicate_node_that_replies_later_loses_its_vote() {
     Harness::new(2).test(async |harness| {
         harness.nodes[1].shut_down();
-        let error = on_two_ways(harness).try_lock("a", s(10)).await.unwrap_err();
-        assert_eq!(answers(&error), "xgx", "{error}");
+        let error = redlock_with_slow_duplicate(harness).try_lock("a", s(10)).await.unwrap_err();
+        assert_eq!(outcome_codes(&error), "xgx", "{error}");
         let NodeOutcome::Failed(first) = &error.report().unwrap().replies[0].outcome else {
             panic!("{error}")
         };
@@ -78,20 +84,23 @@ fn the_order_of_the_replies_does_not_matter() {
 }
 
 #[test]
-fn a_node_that_did_not_grant_takes_no_vote_from_another_of_its_server() {
+fn duplicate_node_can_vote_if_the_faster_node_refused() {
     Harness::new(2).test(async |harness| {
+        // The key expires after the direct request to server 0 is refused, but before the slow request
+        // arrives.
         harness.nodes[0].set("a", "other", ms(1));
-        let lock = on_two_ways(harness).try_lock("a", s(10)).await.unwrap();
+        let lock = redlock_with_slow_duplicate(harness).try_lock("a", s(10)).await.unwrap();
         assert!(matches!(lock.replies()[1].outcome, NodeOutcome::Refused), "{:?}", lock.replies());
     });
 }
 
-/// A manager of three nodes: the harness's two, and before them a slower way to the first.
-fn on_two_ways(harness: &Harness) -> Redlock {
+/// Builds a lock manager with three nodes, in this order: server 0 with its requests delayed by 5 ms, server
+/// 0 again without a delay, and server 1.
+fn redlock_with_slow_duplicate(harness: &Harness) -> Redlock {
     let nodes = harness.nodes.iter().enumerate();
     let nodes = nodes.map(|(number, node)| node.clone().with_name(format!("server {number}")));
     Redlock::builder(harness.runtime.clone())
-        .node(harness.detour(harness.nodes[0].clone(), |_| ms(5)))
+        .node(harness.with_request_delay(harness.nodes[0].clone(), |_| ms(5)))
         .nodes(nodes)
         .entropy(harness.sim.entropy())
         .build()

@@ -1,4 +1,7 @@
-//! More waiting calls must not reduce the work that gets done, or overload the nodes.
+//! Tests how a lock manager behaves when many calls are waiting. More waiters must not reduce throughput,
+//! flood the nodes with requests, or make a held lock look like an outage. The tests start up to several
+//! thousand calls on nodes with a simulated round-trip time, and then check request counts, timings and
+//! errors.
 
 use std::{
     sync::{
@@ -12,11 +15,11 @@ use futures_util::future::join_all;
 use redlock_core::{Error, LockRequest, MemoryBackend, Redlock, Runtime as _};
 use redlock_tests::harness::{Harness, ms, s};
 
-use crate::sim::queue::{assert_nobody_queues, queued, task};
+use crate::sim::queue::{assert_queues_empty, queued, task};
 
 const TTL: Duration = Duration::from_secs(10);
 
-fn harness_with(round_trip: Duration) -> Harness {
+fn harness_with_round_trip(round_trip: Duration) -> Harness {
     let harness = Harness::new(3);
     set_round_trip(&harness, round_trip);
     harness
@@ -29,7 +32,8 @@ fn set_round_trip(harness: &Harness, round_trip: Duration) {
     }
 }
 
-/// Starts `number` calls at once, each in its own task, and returns the errors once all of them have ended.
+/// Starts `number` copies of `request` at once, each in its own task, which releases the lock as soon as it
+/// has acquired it. The returned future waits for all calls and yields the errors of the failed ones.
 fn start_calls(
     harness: &Harness,
     number: usize,
@@ -49,9 +53,10 @@ fn start_calls(
     }
 }
 
-/// Returns how many of 100 permits are in use on average, if each worker holds a permit for 100 ms at a time.
+/// Returns how many of a semaphore's 100 permits are in use on average. The `workers` are spread over
+/// `processes` lock managers, and each worker repeatedly holds a permit for 100 ms.
 fn permits_in_use(processes: usize, workers: u32) -> u32 {
-    let (harness, work) = (harness_with(ms(2)), ms(100));
+    let (harness, work) = (harness_with_round_trip(ms(2)), ms(100));
     let managers: Vec<Redlock> = (0..processes).map(|_| harness.redlock()).collect();
     let finished = Arc::new(AtomicU32::new(0));
     for (worker, redlock) in (0..workers).zip(managers.iter().cycle()) {
@@ -84,7 +89,7 @@ fn semaphore_keeps_most_permits_in_use_however_many_workers_wait() {
 
 #[test]
 fn semaphore_try_lock_sends_one_request_per_call() {
-    harness_with(ms(2)).test(async |harness| {
+    harness_with_round_trip(ms(2)).test(async |harness| {
         let semaphore = harness.redlock().semaphore("x", 300);
         let results = join_all((0..600).map(|_| semaphore.try_lock(TTL).into_future())).await;
         assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 300);
@@ -95,7 +100,7 @@ fn semaphore_try_lock_sends_one_request_per_call() {
 
 #[test]
 fn semaphore_call_that_is_not_polled_does_not_block_its_permit() {
-    harness_with(ms(2)).test(async |harness| {
+    harness_with_round_trip(ms(2)).test(async |harness| {
         let semaphore = harness.redlock().semaphore("x", 2);
         let _held = semaphore.lock(TTL).await.unwrap();
         let _stalled = queued(semaphore.lock(TTL)).await;
@@ -104,9 +109,9 @@ fn semaphore_call_that_is_not_polled_does_not_block_its_permit() {
 }
 
 #[test]
-fn readers_behind_a_writer_send_few_requests_and_are_admitted_in_batches() {
+fn queued_readers_send_few_requests_and_are_admitted_in_batches() {
     let [few, many] = [1_000, 4_000].map(|readers| {
-        harness_with(ms(2)).test(async |harness| {
+        harness_with_round_trip(ms(2)).test(async |harness| {
             let writer = harness.redlock().lock("x", s(60)).await.unwrap();
             let redlock = harness.redlock();
             let reading = start_calls(harness, readers, &redlock.lock("x", TTL).shared().retry_forever());
@@ -119,25 +124,26 @@ fn readers_behind_a_writer_send_few_requests_and_are_admitted_in_batches() {
                 harness.sleep(2).await;
                 assert!(
                     harness.requests()[0] - before <= 2 * 256 + 2,
-                    "at most one batch and its releases per round trip"
+                    "a round trip should carry at most one batch of readers and their releases"
                 );
             }
             let (errors, took) = harness.timed(reading).await;
             assert!(errors.is_empty() && took.is_zero(), "{:?} after {took:?}", errors.first());
-            assert_nobody_queues(&redlock);
+            assert_queues_empty(&redlock);
             while_waiting
         })
     });
     assert!(few < 600 && many <= few + 10, "{few} requests for 1,000 readers, and {many} for 4,000");
 }
 
+/// The calls that make no attempt themselves must still fail with `Contended`.
 #[test]
-fn calls_that_time_out_in_the_queue_are_contended_and_share_a_final_attempt() {
+fn calls_timing_out_in_the_queue_share_one_final_attempt() {
     for round_trip in [ms(2), ms(60)] {
-        for (kind, is_held_here) in [("lock", true), ("lock", false), ("shared", false), ("any", false)] {
-            harness_with(round_trip).test(async |harness| {
+        for (kind, is_held_locally) in [("lock", true), ("lock", false), ("shared", false), ("any", false)] {
+            harness_with_round_trip(round_trip).test(async |harness| {
                 let (redlock, other) = (harness.redlock(), harness.redlock());
-                let holder = if is_held_here { &redlock } else { &other };
+                let holder = if is_held_locally { &redlock } else { &other };
                 let _held = [holder.lock("x", s(60)).await.unwrap(), holder.lock("y", s(60)).await.unwrap()];
                 let request = match kind {
                     "shared" => redlock.lock("x", TTL).shared(),
@@ -149,7 +155,7 @@ fn calls_that_time_out_in_the_queue_are_contended_and_share_a_final_attempt() {
                 let before = harness.requests()[0];
                 let (errors, took) = harness.timed(calls).await;
 
-                let case = format!("{kind}, held here: {is_held_here}, round trip {round_trip:?}");
+                let case = format!("{kind}, held here: {is_held_locally}, round trip {round_trip:?}");
                 let contended = errors.iter().filter(|error| matches!(error, Error::Contended(_))).count();
                 assert_eq!(contended, 500, "{case}");
                 assert!((ms(700)..=s(1)).contains(&took), "{case}: {took:?}");
@@ -161,7 +167,7 @@ fn calls_that_time_out_in_the_queue_are_contended_and_share_a_final_attempt() {
 
 #[test]
 fn queued_call_is_contended_even_if_its_final_attempt_runs_out_of_time() {
-    harness_with(ms(2)).test(async |harness| {
+    harness_with_round_trip(ms(2)).test(async |harness| {
         let redlock = harness.redlock();
         let _held = redlock.lock("x", s(60)).await.unwrap();
         set_round_trip(harness, ms(200));
@@ -172,7 +178,7 @@ fn queued_call_is_contended_even_if_its_final_attempt_runs_out_of_time() {
 
 #[test]
 fn queued_calls_report_an_outage_that_began_while_they_waited() {
-    harness_with(ms(2)).test(async |harness| {
+    harness_with_round_trip(ms(2)).test(async |harness| {
         let _held = harness.redlock().lock("x", s(60)).await.unwrap();
         let calls = start_calls(harness, 100, &harness.redlock().lock("x", TTL).acquire_timeout(s(3)));
         harness.sleep(1_000).await;
@@ -182,9 +188,11 @@ fn queued_calls_report_an_outage_that_began_while_they_waited() {
     });
 }
 
+/// A stalled call is a call that is in the queue but is no longer polled. The queue waits a grace period for
+/// the first stalled call and then skips all of them, instead of waiting for each one.
 #[test]
 fn stalled_calls_delay_the_queue_only_once() {
-    harness_with(ms(1)).test(async |harness| {
+    harness_with_round_trip(ms(1)).test(async |harness| {
         let redlock = harness.redlock();
         let held = redlock.lock("x", TTL).await.unwrap();
         let request = redlock.lock("x", TTL).retry_forever();
@@ -200,9 +208,11 @@ fn stalled_calls_delay_the_queue_only_once() {
     });
 }
 
+/// A dropped lock is released only when its last lease is dropped. In this test, each lease outlives its lock
+/// by 70 ms, and the loop is already waiting to acquire the lock again when the release happens.
 #[test]
-fn loop_whose_leases_linger_does_not_starve_another_process() {
-    let harness = harness_with(ms(1));
+fn relocking_loop_with_lingering_leases_does_not_starve_another_process() {
+    let harness = harness_with_round_trip(ms(1));
     let (redlock, runtime) = (harness.redlock(), harness.runtime.clone());
     harness.runtime.spawn(Box::pin(async move {
         loop {

@@ -1,4 +1,8 @@
-//! The waiters of one manager: one at a time goes to the nodes, and a lock is handed over behind its release.
+//! Tests the wait queue in which the calls of one lock manager wait for the same lock. Normally only the
+//! first call in the queue sends requests to the nodes, and a local release wakes the next call without
+//! waiting for the nodes' replies. The tests check the order and cost of these handoffs, and that a queued
+//! call does not block calls that could succeed. A second lock manager stands for another process. The
+//! helpers at the top are also used by other test modules.
 
 use std::{
     future::{Future, IntoFuture},
@@ -8,21 +12,23 @@ use std::{
 
 use redlock_core::{BoxFuture, Error, Lock, LockRequest, Redlock, Runtime};
 use redlock_tests::{
-    harness::{Between, Harness, Plain, attempts, ms, s},
+    harness::{Harness, Interceptor, MinimalBackend, attempts, ms, s},
     sim_runtime::poll_once,
 };
 use tokio::sync::oneshot;
 
+/// The future of a call that acquires a lock.
 pub(crate) type Call = BoxFuture<Result<Lock, Error>>;
 
-/// Polls a call, so that it stands in the queue.
+/// Starts `request` and polls it once, so that the call has joined the wait queue, and returns the pending
+/// call. The call makes no further progress until it is polled again.
 pub(crate) async fn queued(request: LockRequest) -> Call {
     let mut call = request.into_future();
     assert!(poll_once(&mut call).await.is_pending());
     call
 }
 
-/// Starts a task, and returns what waits for its result.
+/// Spawns `task` on the simulated runtime, and returns a future for its output.
 pub(crate) fn task<T: Send + 'static>(
     harness: &Harness,
     task: impl Future<Output = T> + Send + 'static,
@@ -31,21 +37,24 @@ pub(crate) fn task<T: Send + 'static>(
     harness.runtime.spawn(Box::pin(async move {
         let _ = done.send(task.await);
     }));
-    async { result.await.expect("the task runs to its end") }
+    async { result.await.expect("the task should not be dropped before it completes") }
 }
 
-/// A patient request, whose delays are far longer than any test, so that only a turn can end one.
-pub(crate) fn patient(redlock: &Redlock, name: &str) -> LockRequest {
+/// Returns a request whose retry delay is far longer than any test. If the call acquires the lock after
+/// waiting, it must therefore have been woken by the queue or by a release notification.
+pub(crate) fn request_without_polling(redlock: &Redlock, name: &str) -> LockRequest {
     redlock.lock(name, s(60)).retry_forever().retry_delay(s(100_000)).retry_jitter(ms(0))
 }
 
-pub(crate) fn assert_nobody_queues(redlock: &Redlock) {
-    let shown = format!("{redlock:?}");
-    assert!(shown.contains("Waiters { resources: 0, waiting: 0 }"), "{shown}");
+/// Asserts that no call of `redlock` is waiting in a queue, and that no queue is still in use by a call or a
+/// lock.
+pub(crate) fn assert_queues_empty(redlock: &Redlock) {
+    let debug_output = format!("{redlock:?}");
+    assert!(debug_output.contains("Waiters { resources: 0, waiting: 0 }"), "{debug_output}");
 }
 
 #[test]
-fn turns_are_in_order_of_arrival_and_each_costs_one_trip_and_one_attempt() {
+fn waiters_acquire_in_fifo_order_with_one_round_trip_each() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(5)));
@@ -54,7 +63,7 @@ fn turns_are_in_order_of_arrival_and_each_costs_one_trip_and_one_attempt() {
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut tasks = Vec::new();
         for number in 0..20 {
-            let call = queued(patient(&redlock, "x")).await;
+            let call = queued(request_without_polling(&redlock, "x")).await;
             let (order, runtime) = (order.clone(), harness.runtime.clone());
             tasks.push(task(&harness, async move {
                 let lock = call.await.unwrap();
@@ -74,18 +83,24 @@ fn turns_are_in_order_of_arrival_and_each_costs_one_trip_and_one_attempt() {
             })
             .await;
         assert_eq!(*order.lock().unwrap(), (0..20).collect::<Vec<_>>());
-        // Each turn takes one trip and the hold; the last release comes on top.
+        // Each of the 20 waiters takes one round trip (5 ms) to acquire the lock and holds it for 1 ms.
+        // Releases overlap with the next acquire, so only the last release adds a round trip.
         assert_eq!(took, 20 * ms(5 + 1) + ms(5));
         let requests: Vec<u64> =
             harness.requests().iter().zip(before).map(|(now, then)| now - then).collect();
-        assert_eq!(requests, [1 + 2 * 20; 3], "an acquire and a release each, and the first release");
-        assert_nobody_queues(&redlock);
+        assert_eq!(
+            requests,
+            [1 + 2 * 20; 3],
+            "expected the first holder's release, and one acquire and one release per waiter"
+        );
+        assert_queues_empty(&redlock);
     });
-    harness.assert_at_rest();
+    harness.assert_idle();
 }
 
+/// If such a call acquires the lock, the queued calls stop polling the nodes until it releases the lock.
 #[test]
-fn a_single_attempt_waits_for_nobody_and_others_wait_for_the_lock_that_it_wins() {
+fn single_attempt_call_bypasses_the_queue() {
     let harness = Harness::new(3);
     harness.run(async {
         let (redlock, others) = (harness.redlock(), harness.redlock());
@@ -98,30 +113,38 @@ fn a_single_attempt_waits_for_nobody_and_others_wait_for_the_lock_that_it_wins()
             assert_eq!(took, ms(0));
         }
         harness.sleep(50).await;
-        // Right behind the release, before the nodes' reports are there.
+        // Send the attempt directly after the release, before the release notifications wake the queued call.
         let attempt = redlock.try_lock("x", s(60)).into_future();
-        let (unlocked, lucky) = tokio::join!(theirs.unlock(), attempt);
+        let (unlocked, queue_jumper) = tokio::join!(theirs.unlock(), attempt);
         unlocked.unwrap();
-        let lucky = lucky.unwrap();
+        let queue_jumper = queue_jumper.unwrap();
         harness.sleep(10).await;
         let requests = harness.requests()[0];
         harness.sleep(900).await;
-        assert_eq!(harness.requests()[0], requests, "the waiter polls while its own process has the lock");
+        assert_eq!(
+            harness.requests()[0],
+            requests,
+            "the waiter should not poll while its own lock manager holds the lock"
+        );
         let (lock, took) = harness
             .timed(async {
-                lucky.unlock().await.unwrap();
+                queue_jumper.unlock().await.unwrap();
                 polling.await.unwrap()
             })
             .await;
-        assert_eq!(lock.attempts(), 3, "the second one when the nodes reported a change");
-        assert!(took <= ms(1), "a pause for others at most: {took:?}");
+        assert_eq!(
+            lock.attempts(),
+            3,
+            "expected a first attempt, one after the release notification, and the successful one"
+        );
+        assert!(took <= ms(1), "only a short backoff for other processes should delay the handoff: {took:?}");
         lock.unlock().await.unwrap();
-        assert_nobody_queues(&redlock);
+        assert_queues_empty(&redlock);
     });
 }
 
 #[test]
-fn of_the_waiters_of_a_process_one_polls_while_another_process_has_the_lock() {
+fn only_the_first_waiter_polls_a_lock_held_by_another_process() {
     let harness = Harness::new(3);
     harness.run(async {
         let (redlock, others) = (harness.redlock(), harness.redlock());
@@ -133,22 +156,23 @@ fn of_the_waiters_of_a_process_one_polls_while_another_process_has_the_lock() {
         }
         let before = harness.requests()[0];
         harness.sleep(10_050).await;
-        // A node that refuses has nothing to remove.
+        // One waiter retries every 100 ms. Each attempt is a single request, because a node that refused the
+        // acquire needs no release.
         assert_eq!(harness.requests()[0] - before, 100);
         theirs.unlock().await.unwrap();
-        let mut rounds = 0;
+        let mut total_attempts = 0;
         for task in tasks {
             let lock = task.await.unwrap();
-            rounds += lock.attempts();
+            total_attempts += lock.attempts();
             lock.unlock().await.unwrap();
         }
-        assert_eq!(rounds, 102 + 49);
-        assert_nobody_queues(&redlock);
+        assert_eq!(total_attempts, 102 + 49);
+        assert_queues_empty(&redlock);
     });
 }
 
 #[test]
-fn calls_for_other_sets_of_names_meet_at_the_nodes_and_none_waits_for_ever() {
+fn calls_for_overlapping_sets_of_names_do_not_deadlock() {
     for seed in 0..20 {
         let harness = Harness::seeded(seed, 3);
         harness.run(async {
@@ -170,45 +194,54 @@ fn calls_for_other_sets_of_names_meet_at_the_nodes_and_none_waits_for_ever() {
                 task.await;
             }
             assert!(harness.runtime.elapsed() < s(2), "seed {seed}: {:?}", harness.runtime.elapsed());
-            assert_nobody_queues(&redlock);
+            assert_queues_empty(&redlock);
         });
     }
 }
 
-/// Calls for `a` come and go, each for a ms, while another one of the process waits for both.
+/// Ten tasks repeatedly hold "a" for 1 ms, while another call of the same lock manager waits for both "a" and
+/// "b". Another process holds "b" throughout. The waiting call must cost the tasks less than 10% of their
+/// throughput.
 #[test]
-fn a_call_for_several_names_that_waits_for_one_keeps_nobody_from_the_others() {
-    let turns_beside = |several: bool| {
+fn waiting_multi_name_call_does_not_block_its_free_names() {
+    let count_acquisitions = |with_multi_name_call: bool| {
         let harness = Harness::new(3);
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
         harness.run(async {
             let (redlock, other) = (harness.redlock(), harness.redlock());
             let _b = other.lock("b", s(60)).await.unwrap();
-            let turns = Arc::new(Mutex::new(0));
+            let acquisitions = Arc::new(Mutex::new(0));
             for _ in 0..10 {
-                let (redlock, runtime, turns) = (redlock.clone(), harness.runtime.clone(), turns.clone());
+                let (redlock, runtime, acquisitions) =
+                    (redlock.clone(), harness.runtime.clone(), acquisitions.clone());
                 harness.runtime.spawn(Box::pin(async move {
                     loop {
                         if let Ok(lock) = redlock.lock("a", s(60)).await {
                             runtime.sleep(ms(1)).await;
                             lock.unlock().await.unwrap();
-                            *turns.lock().unwrap() += 1;
+                            *acquisitions.lock().unwrap() += 1;
                         }
                     }
                 }));
             }
             let both = redlock.lock(["a", "b"], s(60)).retry_forever();
-            let _both = if several { Some(task(&harness, queued(both).await)) } else { None };
+            let _both = if with_multi_name_call { Some(task(&harness, queued(both).await)) } else { None };
             harness.sleep(10_000).await;
-            *turns.lock().unwrap()
+            *acquisitions.lock().unwrap()
         })
     };
-    let (alone, beside) = (turns_beside(false), turns_beside(true));
-    assert!(alone > 4_000 && beside > alone * 9 / 10, "{alone} turns in 10 s, and {beside}");
+    let (baseline, with_waiter) = (count_acquisitions(false), count_acquisitions(true));
+    assert!(
+        baseline > 4_000 && with_waiter > baseline * 9 / 10,
+        "{baseline} acquisitions in 10 s without the waiting call, and {with_waiter} with it"
+    );
 }
 
+/// In the first case, the call at the front of the queue can never succeed, because its fencing token needs
+/// all three nodes and one is down. In the second case, the front call almost never retries, and the nodes
+/// send no release notifications.
 #[test]
-fn a_call_that_cannot_win_or_hardly_ever_tries_keeps_nobody_from_a_free_lock() {
+fn stuck_first_waiter_does_not_block_later_calls_from_a_free_lock() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[2].shut_down();
@@ -221,9 +254,9 @@ fn a_call_that_cannot_win_or_hardly_ever_tries_keeps_nobody_from_a_free_lock() {
     });
     let harness = Harness::new(3);
     harness.run(async {
-        let (redlock, other) = (harness.redlock_over(Plain), harness.redlock());
+        let (redlock, other) = (harness.redlock_over(MinimalBackend), harness.redlock());
         let held = other.lock("x", s(3_600)).await.unwrap();
-        let _slow = task(&harness, queued(patient(&redlock, "x")).await);
+        let _slow = task(&harness, queued(request_without_polling(&redlock, "x")).await);
         let quick = redlock.lock("x", s(10)).retry_forever().retry_delay(ms(10));
         let quick = task(&harness, queued(quick).await);
         harness.sleep(1_000).await;
@@ -234,12 +267,12 @@ fn a_call_that_cannot_win_or_hardly_ever_tries_keeps_nobody_from_a_free_lock() {
 }
 
 #[test]
-fn the_last_attempt_of_a_call_behind_it_does_not_keep_the_first_from_a_report() {
+fn first_waiter_is_still_notified_after_a_later_call_gives_up() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(10)));
         let (redlock, held) = (harness.redlock(), harness.redlock().lock("x", s(60)).await.unwrap());
-        let first = task(harness, queued(patient(&redlock, "x").retry_delay(ms(100))).await);
-        // The first delay of the one ends during the attempt of the other.
+        let first = task(harness, queued(request_without_polling(&redlock, "x").retry_delay(ms(100))).await);
+        // The first waiter's retry delay ends while this second call is making its final attempt.
         redlock.lock("x", s(60)).retry_count(1).retry_delay(ms(105)).retry_jitter(ms(0)).await.unwrap_err();
         held.unlock().await.unwrap();
         let (lock, took) = harness.timed(first).await;
@@ -247,39 +280,41 @@ fn the_last_attempt_of_a_call_behind_it_does_not_keep_the_first_from_a_report() 
     });
 }
 
-/// The node timeout is a twentieth of the TTL: 50 ms for a second, and 500 ms for ten.
+/// The default node timeout is 5% of the TTL, and the nodes take 60 ms to reply. A call with a TTL of 1 s (a
+/// timeout of 50 ms) therefore always times out, while a call with a TTL of 10 s (500 ms) can succeed.
 #[test]
-fn a_call_whose_time_for_the_nodes_is_too_short_keeps_no_other_from_a_free_lock() {
+fn waiter_whose_requests_always_time_out_does_not_block_other_calls() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
         redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(60)));
-        let hasty = redlock.lock("x", s(1)).retry_forever();
-        let _hasty = task(&harness, queued(hasty).await);
+        let timing_out = redlock.lock("x", s(1)).retry_forever();
+        let _timing_out = task(&harness, queued(timing_out).await);
         harness.sleep(500).await;
         let (lock, took) = harness.timed(redlock.lock("x", s(10)).retry_forever()).await;
         lock.unwrap().unlock().await.unwrap();
         assert!(took < s(2), "{took:?}");
-        // The hasty one has the keys for a third of the time, in vain.
-        let mut won = 0;
+        // The nodes do grant the attempts that time out, so those attempts occupy the keys for about a third
+        // of the time. A few of the following calls may therefore fail with `Contended`.
+        let mut successes = 0;
         for _ in 0..50 {
             match redlock.lock("x", s(10)).await {
-                Ok(lock) => won += u32::from(lock.unlock().await.is_ok()),
+                Ok(lock) => successes += u32::from(lock.unlock().await.is_ok()),
                 Err(error) => assert!(matches!(error, Error::Contended(_)), "{error}"),
             }
         }
-        assert!(won >= 45, "{won} of 50");
+        assert!(successes >= 45, "{successes} of 50");
     });
 }
 
 #[test]
-fn calls_that_waited_behind_others_know_a_lock_that_is_held_from_nodes_that_are_down() {
+fn queued_calls_report_contention_even_if_one_node_is_down() {
     let harness = Harness::new(3);
     harness.run(async {
         let (redlock, other) = (harness.redlock(), harness.redlock());
         let _held = other.lock("x", s(60)).await.unwrap();
-        // The refusal comes after the failure.
+        // Delay node 1, so that its refusal arrives after the failure of node 2.
         harness.nodes[1].delay_replies(ms(1));
         harness.nodes[2].shut_down();
         let mut calls = Vec::new();
@@ -294,13 +329,13 @@ fn calls_that_waited_behind_others_know_a_lock_that_is_held_from_nodes_that_are_
 }
 
 #[test]
-fn a_thousand_calls_for_a_busy_name_learn_that_it_is_busy() {
-    for own in [false, true] {
+fn thousand_calls_for_a_held_lock_all_fail_with_contended() {
+    for is_held_locally in [false, true] {
         let harness = Harness::new(3);
         harness.run(async {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
             let (redlock, other) = (harness.redlock(), harness.redlock());
-            let holder = if own { &redlock } else { &other };
+            let holder = if is_held_locally { &redlock } else { &other };
             let _held = holder.lock("x", s(60)).await.unwrap();
             let before = harness.requests()[0];
             let mut calls = Vec::new();
@@ -312,29 +347,35 @@ fn a_thousand_calls_for_a_busy_name_learn_that_it_is_busy() {
                 assert!(matches!(error, Error::Contended(_)), "{error}");
             }
             let requests = harness.requests()[0] - before;
-            assert!(requests < 2 * 1_000 + 100, "an attempt for each: {requests}");
+            assert!(requests < 2 * 1_000 + 100, "expected at most about one attempt per call: {requests}");
         });
     }
 }
 
+/// A queued call uses up its retry delays and its timeout while it waits, although it sends no requests. It
+/// makes a single attempt at the end.
 #[test]
-fn patience_in_the_queue_is_what_it_is_without_one() {
+fn queued_call_gives_up_at_the_same_time_as_an_unqueued_call() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
         let held = redlock.lock("x", s(60)).await.unwrap();
-        let _behind = queued(patient(&redlock, "x")).await;
+        let _behind = queued(request_without_polling(&redlock, "x")).await;
         let request = redlock.lock("x", s(60)).retry_delay(ms(70)).retry_jitter(ms(0));
         let (error, took) = harness.timed(request.clone().retry_count(3)).await;
         let error = error.unwrap_err();
         assert!(matches!(error, Error::Contended(_)), "{error}");
-        assert_eq!((attempts(&error), took), (1, ms(210)), "in the end");
+        assert_eq!(
+            (attempts(&error), took),
+            (1, ms(210)),
+            "expected a single attempt, after the last retry delay"
+        );
 
         let delays = request.clone().retry_delays(|| [ms(10), ms(20)]);
         let (error, took) = harness.timed(delays).await;
         assert_eq!((attempts(&error.unwrap_err()), took), (1, ms(30)));
-        let none = request.clone().retry_forever().retry_delays(|| [0_u64; 0].map(ms));
-        let (error, took) = harness.timed(none).await;
+        let no_delays = request.clone().retry_forever().retry_delays(|| [0_u64; 0].map(ms));
+        let (error, took) = harness.timed(no_delays).await;
         assert_eq!((attempts(&error.unwrap_err()), took), (1, ms(0)));
 
         let bounded = request.clone().retry_forever().acquire_timeout(s(2));
@@ -347,21 +388,21 @@ fn patience_in_the_queue_is_what_it_is_without_one() {
 }
 
 #[test]
-fn a_process_that_hands_a_lock_over_to_itself_lets_others_have_it() {
+fn local_handoffs_do_not_starve_another_process() {
     for seed in 0..10 {
         let harness = Harness::seeded(seed, 3);
         harness.run(async {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
             let (redlock, other) = (harness.redlock(), harness.redlock());
-            let turns = Arc::new(Mutex::new(0));
+            let acquisitions = Arc::new(Mutex::new(0));
             let running = Arc::new(Mutex::new(true));
             let tasks = [(); 4].map(|()| {
                 let (redlock, runtime) = (redlock.clone(), harness.runtime.clone());
-                let (turns, running) = (turns.clone(), running.clone());
+                let (acquisitions, running) = (acquisitions.clone(), running.clone());
                 task(&harness, async move {
                     while *running.lock().unwrap() {
-                        let lock = patient(&redlock, "x").await.unwrap();
-                        *turns.lock().unwrap() += 1;
+                        let lock = request_without_polling(&redlock, "x").await.unwrap();
+                        *acquisitions.lock().unwrap() += 1;
                         runtime.sleep(ms(1)).await;
                         lock.unlock().await.unwrap();
                     }
@@ -380,15 +421,16 @@ fn a_process_that_hands_a_lock_over_to_itself_lets_others_have_it() {
     }
 }
 
-/// The process stands still while it sends a release, as on a busy machine.
+/// The process stalls for 5 ms whenever it sends a release, as it might on a busy machine. A retry delay of
+/// 1 ms would then be over before the call starts to wait, and must not use up a retry without an attempt.
 #[test]
-fn a_delay_that_has_passed_when_it_begins_still_leads_to_an_attempt() {
+fn retry_delay_that_has_already_elapsed_still_triggers_an_attempt() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes.iter().for_each(|node| node.set("x", "other", s(60)));
         let redlock = harness.redlock_over(|node| {
             let runtime = harness.runtime.clone();
-            Between::new(node, move |verb, request| {
+            Interceptor::new(node, move |verb, request| {
                 runtime.stall(ms(if verb == "release" { 5 } else { 0 }));
                 request
             })
@@ -399,13 +441,14 @@ fn a_delay_that_has_passed_when_it_begins_still_leads_to_an_attempt() {
 }
 
 #[test]
-fn a_pause_for_others_is_within_the_bound_of_a_wait() {
+fn backoff_for_other_processes_respects_the_acquire_timeout() {
     for seed in 0..20 {
         let harness = Harness::seeded(seed, 3);
         harness.run(async {
             let redlock = harness.redlock();
             let held = redlock.lock("x", s(60)).await.unwrap();
-            // The last attempt comes at 1.5 s, unless the turn comes first.
+            // The waiter's retry delay is cut to 1.5 s, to leave time for a final attempt within its timeout.
+            // The lock is released just before that delay ends.
             let request = redlock.lock("x", s(60)).retry_forever().retry_delay(s(10)).acquire_timeout(s(2));
             let waiter = task(&harness, queued(request).await);
             harness.sleep(1_499).await;
@@ -417,7 +460,7 @@ fn a_pause_for_others_is_within_the_bound_of_a_wait() {
 }
 
 #[test]
-fn many_waiters_with_short_delays_do_not_spin() {
+fn many_waiters_with_short_retry_delays_send_few_extra_requests() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
@@ -425,14 +468,14 @@ fn many_waiters_with_short_delays_do_not_spin() {
             .map(|_| {
                 let (redlock, runtime) = (redlock.clone(), harness.runtime.clone());
                 task(&harness, async move {
-                    let mut most = Duration::ZERO;
+                    let mut longest_wait = Duration::ZERO;
                     for _ in 0..10 {
                         let lock = redlock.lock("x", s(1)).retry_forever().retry_delay(ms(1)).await.unwrap();
-                        most = most.max(lock.took());
+                        longest_wait = longest_wait.max(lock.took());
                         runtime.sleep(ms(3)).await;
                         lock.unlock().await.unwrap();
                     }
-                    most
+                    longest_wait
                 })
             })
             .collect();
@@ -440,6 +483,6 @@ fn many_waiters_with_short_delays_do_not_spin() {
             task.await;
         }
         assert!(harness.requests()[0] <= 2 * 300 + 20, "{:?}", harness.requests());
-        assert_nobody_queues(&redlock);
+        assert_queues_empty(&redlock);
     });
 }

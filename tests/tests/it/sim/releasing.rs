@@ -1,4 +1,7 @@
-//! Lost rounds, cancelled calls, dropped locks and failing nodes leave nothing behind on the nodes.
+//! Tests that keys are removed from the nodes once no lock needs them.
+//!
+//! The tests cover unlocking, dropping a lock, cancelling a call, and failed attempts. Many of them pause or
+//! delay a node, because a request that arrives late can write a key after the client has given up.
 
 use std::future::IntoFuture as _;
 
@@ -9,7 +12,7 @@ use redlock_tests::{
 };
 
 #[test]
-fn the_late_acquire_of_a_stopped_node_is_rolled_back_when_it_resumes() {
+fn late_acquire_on_a_paused_node_is_rolled_back_when_it_resumes() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].stop();
         harness.nodes[1].set("x", "other", s(60));
@@ -17,14 +20,14 @@ fn the_late_acquire_of_a_stopped_node_is_rolled_back_when_it_resumes() {
         harness.sleep(10_000).await;
         harness.nodes[0].resume();
         harness.sleep(10).await;
-        assert_eq!(harness.nodes[0].get("x"), None, "a stale key for a whole TTL");
+        assert_eq!(harness.nodes[0].get("x"), None, "a leftover key would block this node for a whole TTL");
         harness.sleep(60_000).await;
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn an_unlock_that_finds_nothing_takes_one_round() {
+fn unlock_that_finds_no_keys_is_not_retried() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.clear());
@@ -32,12 +35,12 @@ fn an_unlock_that_finds_nothing_takes_one_round() {
         assert_eq!((unlocked.unwrap(), took), (UnlockOutcome::NotHeld, ms(0)));
         harness.sleep(30_000).await;
         assert_eq!(harness.requests(), [2, 2, 2], "one acquire, one release");
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn unlocking_a_lapsed_lock_leaves_the_next_owner_alone() {
+fn unlocking_an_expired_lock_does_not_affect_the_next_holder() {
     Harness::new(3).test(async |harness| {
         let old = harness.redlock().lock("x", s(1)).await.unwrap();
         harness.sleep(1_000).await;
@@ -49,9 +52,9 @@ fn unlocking_a_lapsed_lock_leaves_the_next_owner_alone() {
     });
 }
 
-/// Its owner knows that without an answer.
+/// The holder knows from its own clock that the lock has expired, so it needs no reply from the nodes.
 #[test]
-fn a_lapsed_lock_is_not_held_whatever_the_nodes_say() {
+fn unlocking_an_expired_lock_returns_not_held_even_if_all_nodes_are_down() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(1)).await.unwrap();
         harness.sleep(1_000).await;
@@ -61,7 +64,7 @@ fn a_lapsed_lock_is_not_held_whatever_the_nodes_say() {
 }
 
 #[test]
-fn an_unlock_without_a_quorum_fails_within_a_node_timeout_and_is_completed_later() {
+fn unlock_without_a_quorum_fails_promptly_and_finishes_in_the_background() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(20)).await.unwrap();
         harness.nodes[0].stop();
@@ -74,36 +77,37 @@ fn an_unlock_without_a_quorum_fails_within_a_node_timeout_and_is_completed_later
         harness.nodes[1].start();
         harness.sleep(3_000).await;
         harness.assert_free("x");
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn an_uncontended_lock_and_unlock_is_one_request_each_for_every_node() {
+fn uncontended_lock_and_unlock_each_send_one_request_per_node() {
     for nodes in 1..=5 {
-        for slow in [ms(0), ms(7)] {
+        for reply_delay in [ms(0), ms(7)] {
             Harness::new(nodes).test(async |harness| {
-                harness.nodes[0].delay_replies(slow);
+                harness.nodes[0].delay_replies(reply_delay);
                 harness.redlock().lock("x", s(10)).await.unwrap().unlock().await.unwrap();
                 harness.sleep(30_000).await;
-                assert_eq!(harness.requests(), vec![2; nodes], "{slow:?}");
-                harness.assert_at_rest();
+                assert_eq!(harness.requests(), vec![2; nodes], "{reply_delay:?}");
+                harness.assert_idle();
             });
         }
     }
 }
 
-/// The call is dropped at every possible time, with every kind of node fault, without contention and with it.
+/// Drops the call after each delay from 0 to 129 ms. The cases combine a fault of node 2 (none, paused, lost
+/// replies or slow requests) with the number of nodes on which another client has the key.
 #[test]
-fn a_lock_that_is_cancelled_anywhere_leaves_no_key_behind() {
-    for (fault, taken) in [(0, 0), (1, 0), (2, 0), (3, 0), (0, 1), (0, 2), (1, 1), (2, 1), (3, 1)] {
-        for at in 0..130 {
-            Harness::seeded(at, 3).test(async |harness| {
+fn cancelling_a_lock_call_at_any_point_leaves_no_keys() {
+    for (fault, taken_nodes) in [(0, 0), (1, 0), (2, 0), (3, 0), (0, 1), (0, 2), (1, 1), (2, 1), (3, 1)] {
+        for cancel_at in 0..130 {
+            Harness::seeded(cancel_at, 3).test(async |harness| {
                 for node in &harness.nodes {
                     node.delay_requests(ms(3));
                     node.delay_replies(ms(4));
                 }
-                harness.nodes[..taken].iter().for_each(|node| node.set("x", "other", ms(60)));
+                harness.nodes[..taken_nodes].iter().for_each(|node| node.set("x", "other", ms(60)));
                 match fault {
                     1 => harness.nodes[2].stop(),
                     2 => harness.nodes[2].lose_next_replies(2),
@@ -112,7 +116,7 @@ fn a_lock_that_is_cancelled_anywhere_leaves_no_key_behind() {
                 }
                 let redlock = harness.redlock();
                 let request = redlock.lock("x", s(60)).retry_delay(ms(30)).retry_jitter(ms(5)).retry_count(2);
-                let locked = harness.cancel_after(ms(at), request.into_future()).await;
+                let locked = harness.cancel_after(ms(cancel_at), request.into_future()).await;
                 drop(locked);
                 harness.sleep(1_000).await;
                 harness.nodes[2].resume();
@@ -120,17 +124,17 @@ fn a_lock_that_is_cancelled_anywhere_leaves_no_key_behind() {
                 assert_eq!(
                     harness.values("x"),
                     [None, None, None],
-                    "fault {fault}, {taken} taken, dropped at {at} ms"
+                    "fault {fault}, {taken_nodes} nodes taken, dropped at {cancel_at} ms"
                 );
                 harness.sleep(60_000).await;
-                harness.assert_at_rest();
+                harness.assert_idle();
             });
         }
     }
 }
 
 #[test]
-fn a_lock_request_that_is_never_polled_sends_nothing() {
+fn lock_request_sends_nothing_until_it_is_polled() {
     Harness::new(3).test(async |harness| {
         drop(harness.redlock().lock("x", s(10)).into_future());
         harness.sleep(1_000).await;
@@ -139,7 +143,7 @@ fn a_lock_request_that_is_never_polled_sends_nothing() {
 }
 
 #[test]
-fn a_lock_that_is_dropped_or_half_unlocked_is_released() {
+fn dropping_a_lock_or_its_unlock_future_releases_the_lock() {
     Harness::new(3).test(async |harness| {
         drop(harness.redlock().lock("x", s(60)).await.unwrap());
         harness.sleep(1).await;
@@ -157,12 +161,12 @@ fn a_lock_that_is_dropped_or_half_unlocked_is_released() {
         drop(unlock);
         harness.sleep(11).await;
         harness.assert_free("x");
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_forgotten_lock_lives_for_its_ttl() {
+fn forgotten_lock_stays_held_until_its_ttl_expires() {
     Harness::new(3).test(async |harness| {
         harness.redlock().lock("x", s(10)).await.unwrap().forget();
         harness.sleep(9_999).await;
@@ -173,29 +177,31 @@ fn a_forgotten_lock_lives_for_its_ttl() {
 }
 
 #[test]
-fn keys_that_a_straggler_grants_after_the_lock_is_gone_are_released() {
+fn key_written_by_a_slow_node_after_unlock_is_removed() {
     Harness::new(3).test(async |harness| {
-        // On the last node the release overtakes the acquire, as is possible over a second connection.
+        // On node 2, the release arrives before the acquire. This can happen when the two requests use
+        // different connections.
         let redlock = harness.redlock_over(|node| {
             let delay = if node.name().unwrap() == "node 2" { ms(200) } else { ms(0) };
-            harness.detour(node, move |verb| if verb == "acquire" { delay } else { ms(2) })
+            harness.with_request_delay(node, move |verb| if verb == "acquire" { delay } else { ms(2) })
         });
         let lock = redlock.lock("x", s(10)).await.unwrap();
         lock.unlock().await.unwrap();
         harness.sleep(100).await;
         assert_eq!(harness.requests(), [2, 2, 1]);
         harness.sleep(150).await;
-        assert!(harness.nodes[2].get("x").is_some(), "the late acquire");
+        assert!(harness.nodes[2].get("x").is_some(), "the delayed acquire should have written the key");
         harness.sleep(1_000).await;
         harness.assert_free("x");
-        // One release does not wait for the answer to the acquire, and one follows that.
+        // Besides the acquire and the release that overtook it, node 2 receives two more releases. The client
+        // sends one without waiting for the reply to the acquire, and one after that reply.
         assert_eq!(harness.requests(), [2, 2, 4]);
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_client_is_not_refused_by_a_lock_that_it_has_just_dropped() {
+fn try_lock_succeeds_right_after_dropping_the_same_lock() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
@@ -208,7 +214,7 @@ fn a_client_is_not_refused_by_a_lock_that_it_has_just_dropped() {
 }
 
 #[test]
-fn a_call_that_is_dropped_does_not_refuse_the_next_one() {
+fn try_lock_succeeds_right_after_cancelling_a_call_for_the_same_lock() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
@@ -222,7 +228,7 @@ fn a_call_that_is_dropped_does_not_refuse_the_next_one() {
 }
 
 #[test]
-fn an_idle_manager_has_removed_all_that_was_dropped() {
+fn idle_waits_until_all_dropped_locks_are_released() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         redlock.idle().await;
@@ -237,12 +243,12 @@ fn an_idle_manager_has_removed_all_that_was_dropped() {
         drop(kept);
         redlock.idle().await;
         harness.assert_free("kept");
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_manager_is_idle_after_the_node_timeout_although_a_node_is_silent() {
+fn idle_waits_only_one_node_timeout_for_an_unresponsive_node() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let lock = redlock.lock("x", s(20)).await.unwrap();
@@ -254,7 +260,7 @@ fn a_manager_is_idle_after_the_node_timeout_although_a_node_is_silent() {
 }
 
 #[test]
-fn the_keys_of_a_call_that_nobody_polls_on_are_removed_after_the_node_timeout() {
+fn keys_of_an_unpolled_call_are_removed_after_the_node_timeout() {
     for fenced in [false, true] {
         Harness::new(3).test(async |harness| {
             let (redlock, other) = (harness.redlock(), harness.redlock());
@@ -264,7 +270,7 @@ fn the_keys_of_a_call_that_nobody_polls_on_are_removed_after_the_node_timeout() 
             assert!(poll_once(&mut call).await.is_pending());
             let (lock, took) = harness.timed(other.lock("x", s(10)).retry_forever()).await;
             assert!(took < ms(600), "{took:?}");
-            // It goes on, as if it had not begun.
+            // When the stalled call is polled again below, it starts over and acquires the lock.
             harness.sleep(100).await;
             lock.unwrap().unlock().await.unwrap();
             let lock = call.await.unwrap();
@@ -274,21 +280,21 @@ fn the_keys_of_a_call_that_nobody_polls_on_are_removed_after_the_node_timeout() 
 }
 
 #[test]
-fn a_single_attempt_that_nobody_polls_for_longer_than_its_ttl_begins_anew() {
-    for left in [100, 700, 1_500] {
+fn try_lock_succeeds_after_going_unpolled_for_longer_than_its_ttl() {
+    for unpolled_ms in [100, 700, 1_500] {
         Harness::new(3).test(async |harness| {
             harness.nodes.iter().for_each(|node| node.delay_requests(ms(1)));
             let mut call = harness.redlock().try_lock("x", s(1)).into_future();
             assert!(poll_once(&mut call).await.is_pending());
-            harness.sleep(left).await;
+            harness.sleep(unpolled_ms).await;
             let lock = call.await;
-            assert!(lock.is_ok(), "after {left} ms: {lock:?}");
+            assert!(lock.is_ok(), "after {unpolled_ms} ms: {lock:?}");
         });
     }
 }
 
 #[test]
-fn a_call_that_is_polled_in_time_keeps_what_it_has() {
+fn call_that_is_polled_again_in_time_keeps_its_first_attempt() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));

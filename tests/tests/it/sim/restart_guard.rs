@@ -1,4 +1,8 @@
-//! The guard against nodes that restart without their keys.
+//! Tests the restart guard, which stops a recently started server from voting on new locks.
+//!
+//! A server that restarts without its keys could grant a lock that another client still holds. With `max_ttl`
+//! set, the server has no vote until every lock that it may have lost has expired. The last tests cover
+//! servers that cannot vote because their uptime is unknown or their role is unsafe.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,16 +10,18 @@ use redlock_core::{
     Acquire, AcquireReply, BackendError, Error, Extend, InvalidRequest, LockBackend, MemoryBackend, Redlock,
     Release, ReleaseReply, ServerInfo, ServerRole, async_trait,
 };
-use redlock_tests::harness::{Harness, Plain, answers, attempts, ms};
+use redlock_tests::harness::{Harness, MinimalBackend, attempts, ms, outcome_codes};
 
 const TTL: Duration = Duration::from_secs(30);
 
+/// Returns a lock manager with the restart guard turned on.
 fn guarded(harness: &Harness) -> Redlock {
     harness.builder().max_ttl(TTL).build().unwrap()
 }
 
-/// A lock on nodes 0 and 1 only, the second of which then restarts without it.
-async fn half_forgotten(harness: &Harness, redlock: &Redlock) -> redlock_core::Lock {
+/// Acquires a lock on nodes 0 and 1 only, and then restarts node 1 without its keys. The returned lock is
+/// still valid, although only node 0 has its key.
+async fn lock_then_restart_node(harness: &Harness, redlock: &Redlock) -> redlock_core::Lock {
     harness.nodes[2].shut_down();
     let lock = redlock.lock("x", TTL).await.unwrap();
     harness.nodes[2].start();
@@ -23,27 +29,28 @@ async fn half_forgotten(harness: &Harness, redlock: &Redlock) -> redlock_core::L
     lock
 }
 
-/// This is the positive control of the next test.
+/// Shows that the scenario is unsafe without the guard, so that the next test cannot pass by accident.
 #[test]
-fn without_the_guard_a_node_that_restarts_empty_lets_two_clients_have_a_lock() {
+fn without_the_guard_a_restart_with_data_loss_breaks_mutual_exclusion() {
     Harness::new(3).test(async |harness| {
-        let first = half_forgotten(harness, &harness.redlock()).await;
+        let first = lock_then_restart_node(harness, &harness.redlock()).await;
         let second = harness.redlock().try_lock("x", TTL).await.unwrap();
         assert!(first.is_valid() && second.is_valid());
     });
 }
 
 #[test]
-fn with_the_guard_nobody_else_gets_the_lock_while_it_is_valid() {
+fn guard_preserves_mutual_exclusion_after_a_restart_with_data_loss() {
     Harness::new(3).test(async |harness| {
-        // Also node 2, which restarted with its keys, has to wait: nobody can tell them apart.
-        let first = half_forgotten(harness, &guarded(harness)).await;
+        // Node 2 restarts with its keys, but it cannot vote either, because a client cannot tell whether a
+        // restart has lost data.
+        let first = lock_then_restart_node(harness, &guarded(harness)).await;
         let second = guarded(harness);
         let mut tries = 0;
         while first.is_valid() {
             let error = second.try_lock("x", TTL).await.unwrap_err();
             assert!(matches!(error, Error::NoQuorum(_)), "{error}");
-            assert_eq!(answers(&error), "rxx");
+            assert_eq!(outcome_codes(&error), "rxx");
             tries += 1;
             harness.sleep(100).await;
         }
@@ -54,8 +61,9 @@ fn with_the_guard_nobody_else_gets_the_lock_while_it_is_valid() {
     });
 }
 
+/// Also checks that the error explains why the node cannot vote, and that the failed attempt leaves no keys.
 #[test]
-fn a_node_within_its_guard_says_why_it_has_no_vote_and_keeps_no_key_of_a_lost_round() {
+fn recently_restarted_node_cannot_vote_until_max_ttl_has_passed() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].restart_empty();
         harness.nodes[1].restart_empty();
@@ -66,7 +74,7 @@ fn a_node_within_its_guard_says_why_it_has_no_vote_and_keeps_no_key_of_a_lost_ro
         assert!(error.to_string().contains(why), "{error}");
         harness.sleep(1_000).await;
         harness.assert_free("x");
-        // Not a moment later, and not earlier.
+        // The nodes regain their votes exactly 30 s after the restart.
         harness.sleep(16_999).await;
         assert!(guarded(harness).try_lock("x", TTL).await.is_err());
         harness.sleep(1).await;
@@ -75,7 +83,7 @@ fn a_node_within_its_guard_says_why_it_has_no_vote_and_keeps_no_key_of_a_lost_ro
 }
 
 #[test]
-fn a_minority_within_its_guard_costs_nothing_and_waiting_goes_on_until_the_majority_is_out_of_it() {
+fn guard_delays_locking_only_when_a_majority_has_restarted() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].restart_empty();
         let lock = guarded(harness).try_lock("x", TTL).await.unwrap();
@@ -87,9 +95,10 @@ fn a_minority_within_its_guard_costs_nothing_and_waiting_goes_on_until_the_major
     });
 }
 
-/// The counters of a node that restarts empty begin anew.
+/// A node that restarts without its data has also lost its fencing counters. The next fencing token must
+/// still be higher than the previous one.
 #[test]
-fn a_fencing_token_needs_nodes_out_of_their_guard_too() {
+fn guard_also_applies_to_fenced_locks() {
     Harness::new(3).test(async |harness| {
         let redlock = guarded(harness);
         let first = redlock.lock("x", TTL).fenced().await.unwrap();
@@ -105,13 +114,14 @@ fn a_fencing_token_needs_nodes_out_of_their_guard_too() {
 }
 
 #[test]
-fn extensions_and_hand_overs_count_nodes_that_have_restarted() {
+fn recently_restarted_nodes_still_count_for_extend_and_from_parts() {
     Harness::new(3).test(async |harness| {
         let redlock = guarded(harness);
         let mut lock = redlock.lock("x", TTL).await.unwrap();
         for node in 0..3 {
             harness.nodes[node].restart_empty();
-            // The first writes the key again, and the second counts it.
+            // The first extension restores the key on the restarted node. In the second, that node's vote
+            // counts.
             lock.extend(TTL).await.unwrap();
             lock.extend(TTL).await.unwrap();
             harness.sleep(1).await;
@@ -124,7 +134,7 @@ fn extensions_and_hand_overs_count_nodes_that_have_restarted() {
 }
 
 #[test]
-fn a_longer_ttl_than_the_longest_is_refused_everywhere() {
+fn ttl_above_max_ttl_is_rejected_by_every_operation() {
     Harness::new(3).test(async |harness| {
         let redlock = guarded(harness);
         let too_long = |error| match error {
@@ -148,9 +158,9 @@ fn a_longer_ttl_than_the_longest_is_refused_everywhere() {
 }
 
 #[test]
-fn a_node_with_an_unknown_uptime_votes_only_where_that_was_chosen() {
+fn node_with_unknown_uptime_votes_under_the_guard_only_if_allowed() {
     Harness::new(3).test(async |harness| {
-        let builder = || harness.builder_over(Plain);
+        let builder = || harness.builder_over(MinimalBackend);
         let error = builder().max_ttl(TTL).build().unwrap().lock("x", TTL).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)) && attempts(&error) == 1, "{error}");
         assert!(error.to_string().contains("`unknown_uptime_votes()`"), "{error}");
@@ -162,33 +172,33 @@ fn a_node_with_an_unknown_uptime_votes_only_where_that_was_chosen() {
 }
 
 #[test]
-fn a_server_with_a_risk_has_no_vote_where_only_safe_ones_may() {
+fn safe_servers_only_rejects_replicas_and_unknown_roles() {
     Harness::new(3).test(async |harness| {
-        let with = |role| harness.builder_over(|node| Playing { node, role });
-        let redlock = with(Some(ServerRole::Replica)).safe_servers_only().build().unwrap();
+        let with_role = |role| harness.builder_over(|node| WithRole { node, role });
+        let redlock = with_role(Some(ServerRole::Replica)).safe_servers_only().build().unwrap();
         let error = redlock.lock("x", TTL).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{error}");
         assert!(error.to_string().contains("the server is a replica"), "{error}");
-        let error = with(None).safe_servers_only().build().unwrap().lock("x", TTL).await.unwrap_err();
+        let error = with_role(None).safe_servers_only().build().unwrap().lock("x", TTL).await.unwrap_err();
         assert!(error.to_string().contains("its role is unknown"), "{error}");
         harness.sleep(1).await;
         harness.assert_free("x");
-        let safe = with(Some(ServerRole::Primary)).safe_servers_only().build().unwrap();
+        let safe = with_role(Some(ServerRole::Primary)).safe_servers_only().build().unwrap();
         let mut lock = safe.lock("x", TTL).await.unwrap();
         lock.extend(TTL).await.unwrap();
-        drop(with(Some(ServerRole::Replica)).build().unwrap().lock("y", TTL).await.unwrap());
+        drop(with_role(Some(ServerRole::Replica)).build().unwrap().lock("y", TTL).await.unwrap());
     });
 }
 
-/// A node whose server says that it has this role.
+/// An in-memory node that reports `role` as the role of its server.
 #[derive(Debug)]
-pub(crate) struct Playing {
+pub(crate) struct WithRole {
     pub(crate) node: MemoryBackend,
     pub(crate) role: Option<ServerRole>,
 }
 
 #[async_trait]
-impl LockBackend for Playing {
+impl LockBackend for WithRole {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         self.node.acquire(request).await
     }

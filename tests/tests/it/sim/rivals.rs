@@ -1,4 +1,8 @@
-//! Managers of several processes that want the same resource: how they share it, and what that costs.
+//! Tests fairness and overhead when several lock managers compete for one resource.
+//!
+//! Each manager stands for a separate process, so the managers share no wait queue and can only take turns by
+//! backing off. The tests check that no manager starves, and that the backoff costs little when there is no
+//! contention. A turn is one acquire, hold and release of the lock.
 
 use std::{
     cell::{Cell, RefCell},
@@ -22,66 +26,69 @@ use redlock_tests::{
 };
 
 const TTL: Duration = Duration::from_secs(60);
-/// Between a manager and a node.
+/// The one-way network latency between a manager and a node.
 const ONE_WAY: Duration = Duration::from_micros(100);
 
-/// A connection to a node on which each request and each report takes another time: else the same manager
-/// wins every race.
-struct Uneven {
+/// A connection to a node that adds a random delay to each request and each release notification. Without
+/// this jitter, the same manager would win every race.
+struct Jittery {
     node: MemoryBackend,
     runtime: SimRuntime,
     entropy: Mutex<Entropy>,
-    /// When the last request has been sent: they keep their order.
-    last: Mutex<Instant>,
+    /// The time at which the latest request is due to be sent. The next request is sent later, so that jitter
+    /// does not reorder requests.
+    last_send: Mutex<Instant>,
+    /// While this flag is set, the connection rejects watches, so the manager gets no release notifications.
     cannot_watch: Arc<AtomicBool>,
 }
 
 type Entropy = Box<dyn FnMut(&mut [u8]) + Send>;
 
-impl Uneven {
-    /// Up to half of the time between a manager and a node.
+impl Jittery {
+    /// Returns a random delay of up to half the one-way latency.
     fn delay(&self) -> Duration {
         let mut bytes = [0; 4];
         (self.entropy.lock().unwrap())(&mut bytes);
         ONE_WAY.mul_f64(f64::from(u32::from_le_bytes(bytes)) / f64::from(u32::MAX) / 2.0)
     }
 
-    async fn sent(&self) {
+    /// Waits for a random delay, and at least until the previous request has been sent.
+    async fn wait_to_send(&self) {
         let now = self.runtime.now();
         let due = {
-            let mut last = self.last.lock().unwrap();
-            *last = (now + self.delay()).max(*last + Duration::from_nanos(1));
-            *last
+            let mut last_send = self.last_send.lock().unwrap();
+            *last_send = (now + self.delay()).max(*last_send + Duration::from_nanos(1));
+            *last_send
         };
         self.runtime.sleep(due - now).await;
     }
 }
 
-impl fmt::Debug for Uneven {
+impl fmt::Debug for Jittery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.node.fmt(f)
     }
 }
 
 #[async_trait]
-impl LockBackend for Uneven {
+impl LockBackend for Jittery {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.sent().await;
+        self.wait_to_send().await;
         self.node.acquire(request).await
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.sent().await;
+        self.wait_to_send().await;
         self.node.extend(request).await
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        self.sent().await;
+        self.wait_to_send().await;
         self.node.release(request).await
     }
 
     async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
-        self.sent().await;
+        self.wait_to_send().await;
         self.node.inspect(request).await
     }
 
@@ -90,7 +97,7 @@ impl LockBackend for Uneven {
     }
 
     async fn hold_back(&self, request: HoldBack<'_>) -> Result<(), BackendError> {
-        self.sent().await;
+        self.wait_to_send().await;
         self.node.hold_back(request).await
     }
 
@@ -104,11 +111,12 @@ impl LockBackend for Uneven {
     }
 }
 
+/// Returns a harness with three nodes, whose requests and replies each take `ONE_WAY`.
 pub(crate) fn harness(seed: u64) -> Harness {
-    harness_of(seed, 3)
+    harness_with_nodes(seed, 3)
 }
 
-fn harness_of(seed: u64, nodes: usize) -> Harness {
+fn harness_with_nodes(seed: u64, nodes: usize) -> Harness {
     let harness = Harness::seeded(seed, nodes);
     for node in &harness.nodes {
         node.delay_requests(ONE_WAY);
@@ -117,132 +125,140 @@ fn harness_of(seed: u64, nodes: usize) -> Harness {
     harness
 }
 
-pub(crate) fn uneven(harness: &Harness, cannot_watch: &Arc<AtomicBool>) -> Redlock {
-    harness.redlock_over(|node| uneven_node(harness, node, cannot_watch))
+/// Returns a lock manager whose connections have jitter. Setting `cannot_watch` makes them reject watches.
+pub(crate) fn jittery_redlock(harness: &Harness, cannot_watch: &Arc<AtomicBool>) -> Redlock {
+    harness.redlock_over(|node| jittery_node(harness, node, cannot_watch))
 }
 
-fn uneven_node(harness: &Harness, node: MemoryBackend, cannot_watch: &Arc<AtomicBool>) -> Uneven {
-    Uneven {
+fn jittery_node(harness: &Harness, node: MemoryBackend, cannot_watch: &Arc<AtomicBool>) -> Jittery {
+    Jittery {
         node,
         runtime: harness.runtime.clone(),
         entropy: Mutex::new(Box::new(harness.sim.entropy())),
-        last: Mutex::new(harness.now()),
+        last_send: Mutex::new(harness.now()),
         cannot_watch: cannot_watch.clone(),
     }
 }
 
-/// How long a lock and its unlock take, without any delay of the [`Uneven`].
-const CYCLE: Duration = Duration::from_micros(400);
+/// The time for an uncontended lock and unlock without jitter, which is two round trips.
+const LOCK_UNLOCK_TIME: Duration = Duration::from_micros(400);
 
-/// What it was like when managers locked again as soon as they had unlocked.
+/// Measurements from a run in which every manager locks again immediately after it unlocks.
 #[derive(Debug)]
-struct Shared {
-    /// The wait that only one of a hundred exceeds, in turns of all others, once each.
-    p99: f64,
-    /// The turns of the one that had fewest, over those of the one that had most, when the first was done.
-    least: f64,
-    /// How long a turn took, over that of a manager alone.
-    turn: f64,
-    /// Rounds for each turn.
+struct Fairness {
+    /// The 99th percentile of the time to acquire the lock. A value of 1 is the time that all the other
+    /// managers need for one uncontended turn each.
+    p99_wait: f64,
+    /// The fraction of its turns that the slowest manager had completed when the fastest manager finished.
+    min_share: f64,
+    /// The average duration of a turn, relative to a turn without contention.
+    turn_time: f64,
+    /// The average number of attempts per turn.
     attempts: f64,
 }
 
-fn shared(seed: u64, managers: u32, turns: u32, hold: Duration) -> Shared {
+/// Runs `managers` competing managers, each of which acquires the lock `turns` times and holds it for `hold`.
+fn measure_fairness(seed: u64, managers: u32, turns: u32, hold: Duration) -> Fairness {
     let harness = harness(seed);
-    let redlocks: Vec<Redlock> = (0..managers).map(|_| uneven(&harness, &Arc::default())).collect();
-    let alone = (hold + CYCLE + ONE_WAY / 2).as_secs_f64();
+    let redlocks: Vec<Redlock> = (0..managers).map(|_| jittery_redlock(&harness, &Arc::default())).collect();
+    let uncontended_turn = (hold + LOCK_UNLOCK_TIME + ONE_WAY / 2).as_secs_f64();
     let held = Cell::new(false);
-    let had = RefCell::new(vec![0; redlocks.len()]);
-    let least = Cell::new(None);
+    let turns_done = RefCell::new(vec![0; redlocks.len()]);
+    let min_share = Cell::new(None);
     let take_turns = async |number: usize| {
         let (mut waits, mut attempts) = (Vec::new(), 0);
         for _ in 0..turns {
             let (lock, took) = harness.timed(redlocks[number].lock("x", TTL).retry_forever()).await;
             let lock = lock.unwrap();
-            waits.push(took.as_secs_f64() / alone / f64::from(managers - 1));
+            waits.push(took.as_secs_f64() / uncontended_turn / f64::from(managers - 1));
             attempts += lock.attempts();
-            assert!(!held.replace(true), "two have it");
+            assert!(!held.replace(true), "two managers hold the lock at once");
             harness.runtime.sleep(hold).await;
             held.set(false);
             lock.unlock().await.unwrap();
-            had.borrow_mut()[number] += 1;
+            turns_done.borrow_mut()[number] += 1;
         }
-        if least.get().is_none() {
-            least.set(had.borrow().iter().min().copied());
+        if min_share.get().is_none() {
+            min_share.set(turns_done.borrow().iter().min().copied());
         }
         (waits, attempts)
     };
     let all = harness.timed(join_all((0..redlocks.len()).map(take_turns)));
-    let (each, took) = harness.run(all);
-    let mut waits: Vec<f64> = each.iter().flat_map(|(waits, _)| waits.clone()).collect();
+    let (per_manager, took) = harness.run(all);
+    let mut waits: Vec<f64> = per_manager.iter().flat_map(|(waits, _)| waits.clone()).collect();
     waits.sort_by(f64::total_cmp);
-    let all = f64::from(managers * turns);
-    Shared {
-        p99: waits[waits.len() * 99 / 100],
-        least: f64::from(least.get().unwrap()) / f64::from(turns),
-        turn: took.as_secs_f64() / alone / all,
-        attempts: f64::from(each.iter().map(|(_, attempts)| attempts).sum::<u32>()) / all,
+    let total_turns = f64::from(managers * turns);
+    Fairness {
+        p99_wait: waits[waits.len() * 99 / 100],
+        min_share: f64::from(min_share.get().unwrap()) / f64::from(turns),
+        turn_time: took.as_secs_f64() / uncontended_turn / total_turns,
+        attempts: f64::from(per_manager.iter().map(|(_, attempts)| attempts).sum::<u32>()) / total_turns,
     }
 }
 
-/// The middle one of several runs, each figure by itself.
-fn usual(managers: u32, turns: u32) -> Shared {
-    let runs: Vec<Shared> = (0..5).map(|seed| shared(seed, managers, turns, ms(2))).collect();
-    let middle = |figure: fn(&Shared) -> f64| {
+/// Measures fairness with five seeds, and returns the median of each measurement.
+fn median_fairness(managers: u32, turns: u32) -> Fairness {
+    let runs: Vec<Fairness> = (0..5).map(|seed| measure_fairness(seed, managers, turns, ms(2))).collect();
+    let median = |figure: fn(&Fairness) -> f64| {
         let mut figures: Vec<f64> = runs.iter().map(figure).collect();
         figures.sort_by(f64::total_cmp);
         figures[figures.len() / 2]
     };
-    Shared {
-        p99: middle(|run| run.p99),
-        least: middle(|run| run.least),
-        turn: middle(|run| run.turn),
-        attempts: middle(|run| run.attempts),
+    Fairness {
+        p99_wait: median(|run| run.p99_wait),
+        min_share: median(|run| run.min_share),
+        turn_time: median(|run| run.turn_time),
+        attempts: median(|run| run.attempts),
     }
 }
 
 #[test]
-fn many_managers_that_come_back_at_once_take_turns() {
+fn many_managers_that_relock_immediately_take_turns() {
     for managers in [8, 16] {
-        let shared = usual(managers, 16);
-        assert!(shared.p99 < 4.0 && shared.turn < 1.15 && shared.attempts < 3.0, "{managers}: {shared:?}");
-        assert!(shared.least >= 0.125, "{managers}: {shared:?}");
+        let fairness = median_fairness(managers, 16);
+        assert!(
+            fairness.p99_wait < 4.0 && fairness.turn_time < 1.15 && fairness.attempts < 3.0,
+            "{managers}: {fairness:?}"
+        );
+        assert!(fairness.min_share >= 0.125, "{managers}: {fairness:?}");
     }
 }
 
 #[test]
-fn a_few_managers_in_a_loop_have_similar_shares() {
-    for (managers, least) in [(3, 0.8), (4, 0.6)] {
-        let shared = usual(managers, 80);
-        assert!(shared.least >= least && shared.turn < 1.1, "{managers}: {shared:?}");
+fn three_or_four_looping_managers_get_similar_shares_of_the_lock() {
+    for (managers, min_share) in [(3, 0.8), (4, 0.6)] {
+        let fairness = median_fairness(managers, 80);
+        assert!(fairness.min_share >= min_share && fairness.turn_time < 1.1, "{managers}: {fairness:?}");
     }
 }
 
-/// The newcomer loses each race until the loop pauses, and so sees as many releases as in a crowd.
+/// The second manager loses every race until the first manager's loop pauses, so it sees many releases. It
+/// must not mistake them for many competing waiters, or it would back off too much afterwards.
 #[test]
-fn who_has_waited_long_for_a_loop_has_its_share_afterwards() {
+fn late_joiner_gets_a_fair_share_against_a_looping_manager() {
     for hold in [2, 3, 5, 10] {
         harness(1).test(async |harness| {
-            let (start, had) = (harness.now(), [Cell::new(0), Cell::new(0)]);
+            let (start, turns_done) = (harness.now(), [Cell::new(0), Cell::new(0)]);
             let take_turns = async |number: usize| {
                 let redlock = harness.redlock();
                 harness.sleep(100 * number as u64).await;
                 while harness.now() - start < s(2) {
                     let lock = redlock.lock("x", TTL).retry_forever().await.unwrap();
-                    had[number].update(|had| had + u32::from(harness.now() - start > s(1)));
+                    turns_done[number].update(|count| count + u32::from(harness.now() - start > s(1)));
                     harness.sleep(hold).await;
                     lock.unlock().await.unwrap();
                 }
             };
             tokio::join!(take_turns(0), take_turns(1));
-            assert!(10 * had[1].get() >= 8 * had[0].get(), "{hold} ms: {had:?}");
+            assert!(10 * turns_done[1].get() >= 8 * turns_done[0].get(), "{hold} ms: {turns_done:?}");
         });
     }
 }
 
-/// Its refusal looks like that for a rival.
+/// The node with the leftover key refuses every attempt. At first, the manager mistakes that for contention
+/// and backs off.
 #[test]
-fn a_key_that_was_left_on_one_node_slows_only_the_first_locks() {
+fn leftover_key_on_one_node_slows_only_the_first_few_locks() {
     harness(1).test(async |harness| {
         harness.nodes[0].set("x", "left behind", TTL);
         let redlock = harness.redlock();
@@ -254,13 +270,14 @@ fn a_key_that_was_left_on_one_node_slows_only_the_first_locks() {
     });
 }
 
-/// Rivals that do not exist cost next to nothing.
+/// A manager that keeps locking the same name pauses now and then, in case other clients are waiting. These
+/// pauses must cost at most 2% of its throughput.
 #[test]
-fn a_manager_alone_locks_one_name_as_often_as_new_ones() {
-    for trip in [2, 10, 40].map(ms) {
+fn relocking_one_name_without_contention_is_as_fast_as_locking_new_names() {
+    for rtt in [2, 10, 40].map(ms) {
         let turns = |name: fn(u32) -> String| {
             let harness = Harness::new(3);
-            harness.nodes.iter().for_each(|node| node.delay_replies(trip));
+            harness.nodes.iter().for_each(|node| node.delay_replies(rtt));
             let redlock = harness.redlock();
             harness.run(async {
                 let (start, mut turns) = (harness.now(), 0);
@@ -271,13 +288,13 @@ fn a_manager_alone_locks_one_name_as_often_as_new_ones() {
                 f64::from(turns)
             })
         };
-        let share = turns(|_| "x".to_owned()) / turns(|turn| turn.to_string());
-        assert!(share >= 0.98, "{trip:?}: {share}");
+        let ratio = turns(|_| "x".to_owned()) / turns(|turn| turn.to_string());
+        assert!(ratio >= 0.98, "{rtt:?}: {ratio}");
     }
 }
 
 #[test]
-fn who_comes_back_long_after_a_long_hold_does_not_pause() {
+fn no_backoff_when_relocking_long_after_a_long_hold() {
     let harness = harness(1);
     harness.run(async {
         let redlock = harness.redlock();
@@ -295,12 +312,12 @@ fn who_comes_back_long_after_a_long_hold_does_not_pause() {
     });
 }
 
-/// A server that accepts connections, and answers nothing.
+/// A server that accepts connections but never replies.
 #[derive(Debug)]
-struct Mute;
+struct Unresponsive;
 
 #[async_trait]
-impl LockBackend for Mute {
+impl LockBackend for Unresponsive {
     async fn acquire(&self, _: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         pending().await
     }
@@ -318,18 +335,19 @@ impl LockBackend for Mute {
     }
 }
 
-/// Two of them may keep each other from a majority, and do not know yet that the third node is silent.
+/// Two managers can split the votes of the two working nodes. New managers have not yet seen the third node
+/// time out, but they must not block each other for a whole node timeout while they wait for its vote.
 #[test]
-fn new_managers_do_not_wait_for_a_node_that_has_never_answered() {
+fn new_managers_do_not_wait_for_a_node_that_has_never_replied() {
     let harness = harness(1);
     harness.run(async {
         let (_, took) = harness
             .timed(join_all((0..60).map(async |_| {
                 let redlock = harness.redlock_over(|node| -> Arc<dyn LockBackend> {
                     if node.name() == Some("node 2") {
-                        Arc::new(Mute)
+                        Arc::new(Unresponsive)
                     } else {
-                        Arc::new(uneven_node(&harness, node, &Arc::default()))
+                        Arc::new(jittery_node(&harness, node, &Arc::default()))
                     }
                 });
                 let lock = redlock.lock("x", TTL).retry_forever().await.unwrap();
@@ -341,15 +359,16 @@ fn new_managers_do_not_wait_for_a_node_that_has_never_answered() {
     });
 }
 
-/// The first of them never waits, and so learns of the other only from a node that refuses.
+/// The manager that wins first never has to wait. It learns of the other manager only when a node refuses one
+/// of its attempts.
 #[test]
-fn a_manager_that_never_waits_lets_the_only_other_one_have_its_turns() {
-    let shared = usual(2, 30);
-    assert!(shared.least > 0.8 && shared.turn < 1.2 && shared.attempts < 1.3, "{shared:?}");
+fn two_looping_managers_share_the_lock_evenly() {
+    let fairness = median_fairness(2, 30);
+    assert!(fairness.min_share > 0.8 && fairness.turn_time < 1.2 && fairness.attempts < 1.3, "{fairness:?}");
 }
 
 #[test]
-fn a_manager_without_rivals_never_waits_and_one_whose_rivals_have_gone_soon_does_not() {
+fn backoff_starts_with_contention_and_stops_soon_after_it_ends() {
     let harness = harness(1);
     let (one, other) = (harness.redlock(), harness.redlock());
     let cycle = async |redlock: &Redlock| {
@@ -358,7 +377,7 @@ fn a_manager_without_rivals_never_waits_and_one_whose_rivals_have_gone_soon_does
     };
     harness.run(async {
         for _ in 0..5 {
-            assert_eq!(cycle(&one).await, CYCLE);
+            assert_eq!(cycle(&one).await, LOCK_UNLOCK_TIME);
         }
         for _ in 0..5 {
             let lock = other.lock("x", TTL).await.unwrap();
@@ -371,25 +390,26 @@ fn a_manager_without_rivals_never_waits_and_one_whose_rivals_have_gone_soon_does
                 lock.unlock().await.unwrap();
             };
             tokio::join!(waiting, unlocked);
-            // Others have come first by now.
+            // After this sleep, the backoff that follows the last release is over, so locking is not delayed.
             harness.sleep(50).await;
-            assert_eq!(cycle(&one).await, CYCLE);
+            assert_eq!(cycle(&one).await, LOCK_UNLOCK_TIME);
         }
-        let lets_others_go_first = async || cycle(&one).await > CYCLE;
-        assert!(lets_others_go_first().await);
+        let backs_off = async || cycle(&one).await > LOCK_UNLOCK_TIME;
+        assert!(backs_off().await);
         let mut cycles = 1;
-        while cycles < 10 && lets_others_go_first().await {
+        while cycles < 10 && backs_off().await {
             cycles += 1;
         }
-        assert!(cycles < 10, "it does not forget");
+        assert!(cycles < 10, "the manager still backs off although the contention has ended");
         for _ in 0..5 {
-            assert_eq!(cycle(&one).await, CYCLE);
+            assert_eq!(cycle(&one).await, LOCK_UNLOCK_TIME);
         }
     });
 }
 
-/// Lets the manager wait for another one once, so that it knows of rivals, and has just released the lock.
-async fn after_a_rival(harness: &Harness, redlock: &Redlock) {
+/// Makes `redlock` wait for another manager's lock, then acquire and release it. Afterwards, `redlock`
+/// expects contention and backs off before its next attempt.
+async fn experience_contention(harness: &Harness, redlock: &Redlock) {
     let rival = harness.redlock().lock("x", TTL).await.unwrap();
     let waiting = async { redlock.lock("x", TTL).retry_forever().await.unwrap() };
     let unlocked = async {
@@ -401,11 +421,11 @@ async fn after_a_rival(harness: &Harness, redlock: &Redlock) {
 }
 
 #[test]
-fn a_single_attempt_waits_for_nobody() {
+fn try_lock_skips_the_backoff_after_contention() {
     let harness = harness(1);
     let redlock = harness.redlock();
     harness.run(async {
-        after_a_rival(&harness, &redlock).await;
+        experience_contention(&harness, &redlock).await;
         let (lock, took) = harness.timed(redlock.try_lock("x", TTL)).await;
         assert_eq!(took, 2 * ONE_WAY);
         lock.unwrap().unlock().await.unwrap();
@@ -413,16 +433,16 @@ fn a_single_attempt_waits_for_nobody() {
         assert!((4 * ONE_WAY..ms(2)).contains(&took), "{took:?}");
         lock.unwrap().unlock().await.unwrap();
     });
-    harness.assert_at_rest();
+    harness.assert_idle();
 }
 
 #[test]
-fn who_lets_others_go_first_does_not_wait_for_nodes_that_cannot_tell() {
+fn backoff_stays_short_when_nodes_cannot_send_notifications() {
     let harness = harness(1);
     let cannot_watch = Arc::default();
-    let redlock = uneven(&harness, &cannot_watch);
+    let redlock = jittery_redlock(&harness, &cannot_watch);
     harness.run(async {
-        after_a_rival(&harness, &redlock).await;
+        experience_contention(&harness, &redlock).await;
         cannot_watch.store(true, Ordering::Relaxed);
         let (lock, took) = harness.timed(redlock.lock("x", TTL).retry_delay(s(10))).await;
         assert!(took < ms(2), "{took:?}");
@@ -431,7 +451,7 @@ fn who_lets_others_go_first_does_not_wait_for_nodes_that_cannot_tell() {
 }
 
 #[test]
-fn a_hand_over_takes_a_release_and_an_acquire() {
+fn handoff_between_managers_takes_two_round_trips() {
     let harness = harness(1);
     let (one, other) = (harness.redlock(), harness.redlock());
     harness.run(async {
@@ -445,8 +465,8 @@ fn a_hand_over_takes_a_release_and_an_acquire() {
                 held.unlock().await.unwrap();
                 begun
             };
-            let ((lock, had), begun) = tokio::join!(waiting, unlocked);
-            assert_eq!(had - begun, 4 * ONE_WAY, "turn {turn}");
+            let ((lock, acquired_at), unlock_started) = tokio::join!(waiting, unlocked);
+            assert_eq!(acquired_at - unlock_started, 4 * ONE_WAY, "turn {turn}");
             assert!(lock.attempts() <= 2, "turn {turn}");
             held = lock;
         }
@@ -454,9 +474,10 @@ fn a_hand_over_takes_a_release_and_an_acquire() {
     });
 }
 
-/// The nodes report an extension as they report a release.
+/// A node sends the same notification for an extension as for a release. After one false alarm, the waiter
+/// verifies each notification before it makes another attempt.
 #[test]
-fn an_extension_costs_who_waits_one_attempt_and_those_after_it_none() {
+fn only_the_first_extension_costs_a_waiter_an_extra_attempt() {
     let harness = harness(1);
     let (holder, waiter) = (harness.redlock(), harness.redlock());
     harness.run(async {
@@ -471,27 +492,28 @@ fn an_extension_costs_who_waits_one_attempt_and_those_after_it_none() {
                 held.extend(TTL).await.unwrap();
             }
             harness.sleep(1_000).await;
-            let begun = harness.now();
+            let unlock_started = harness.now();
             held.unlock().await.unwrap();
-            begun
+            unlock_started
         };
-        let ((lock, had), begun) = tokio::join!(waiting, unlocked);
+        let ((lock, acquired_at), unlock_started) = tokio::join!(waiting, unlocked);
         assert_eq!(lock.attempts(), 3);
-        // It has seen others get the lock, as it believes.
-        assert!(had - begun < ms(2), "{:?}", had - begun);
+        // After the false alarm, the waiter adds a little jitter before its next attempt.
+        assert!(acquired_at - unlock_started < ms(2), "{:?}", acquired_at - unlock_started);
         lock.unlock().await.unwrap();
         waiter.idle().await;
     });
-    harness.assert_at_rest();
+    harness.assert_idle();
 }
 
-/// As replicas of a service do that run a job once a period.
+/// Models the replicas of a service, which all try to start the same periodic job at the same instant.
 #[test]
-fn of_many_single_attempts_at_one_instant_one_gets_the_lock() {
+fn exactly_one_of_many_simultaneous_try_locks_succeeds() {
     for managers in [2, 3, 5, 10] {
         for nodes in [3, 5] {
-            let harness = harness_of(managers, nodes);
-            let redlocks: Vec<Redlock> = (0..managers).map(|_| uneven(&harness, &Arc::default())).collect();
+            let harness = harness_with_nodes(managers, nodes);
+            let redlocks: Vec<Redlock> =
+                (0..managers).map(|_| jittery_redlock(&harness, &Arc::default())).collect();
             harness.run(async {
                 for tick in 0..40 {
                     let name = format!("{tick}");
@@ -506,22 +528,25 @@ fn of_many_single_attempts_at_one_instant_one_gets_the_lock() {
     }
 }
 
-/// With the same times for all requests the loop would win each race, and so would two tasks of one manager.
+/// Without jitter, a loop that relocks immediately would win every race, and so would two tasks that share a
+/// manager. The other manager must still acquire the lock within a second.
 #[test]
-fn a_loop_under_a_lock_lets_others_have_it_within_a_second() {
-    // A bit for each choice.
+fn looping_holder_does_not_starve_another_manager() {
+    // Each bit of `case` selects one of the five options below.
     for case in 0..32 {
-        let [single, unlocks, is_even, is_long, has_two] = [1, 2, 4, 8, 16].map(|bit| case & bit != 0);
+        let [single_attempt, unlocks, no_jitter, long_hold, two_tasks] =
+            [1, 2, 4, 8, 16].map(|bit| case & bit != 0);
         let harness = harness(case);
-        let manager = || if is_even { harness.redlock() } else { uneven(&harness, &Arc::default()) };
+        let manager =
+            || if no_jitter { harness.redlock() } else { jittery_redlock(&harness, &Arc::default()) };
         let (redlock, other) = (manager(), manager());
-        for _ in 0..=u8::from(has_two && !single) {
+        for _ in 0..=u8::from(two_tasks && !single_attempt) {
             let (request, runtime) = (redlock.lock("x", TTL), harness.runtime.clone());
-            let request = if single { request.retry_count(0) } else { request.retry_forever() };
+            let request = if single_attempt { request.retry_count(0) } else { request.retry_forever() };
             harness.runtime.spawn(Box::pin(async move {
                 loop {
                     let Ok(lock) = request.clone().await else { continue };
-                    runtime.sleep(ms(if is_long { 50 } else { 5 })).await;
+                    runtime.sleep(ms(if long_hold { 50 } else { 5 })).await;
                     if unlocks {
                         lock.unlock().await.unwrap();
                     }
@@ -538,18 +563,19 @@ fn a_loop_under_a_lock_lets_others_have_it_within_a_second() {
     }
 }
 
+/// Also checks that `Lock::took` does not include the time spent waiting for the release.
 #[test]
-fn a_single_attempt_waits_for_a_release_within_its_bound_and_counts_from_its_end() {
-    for (silent, expected) in [(false, 30), (true, 100)] {
+fn try_lock_waits_for_its_managers_pending_release_within_the_timeout() {
+    for (nodes_paused, expected) in [(false, 30), (true, 100)] {
         harness(1).test(async |harness| {
             let redlock = harness.redlock();
             drop(redlock.lock("x", TTL).await.unwrap());
-            if silent {
+            if nodes_paused {
                 harness.nodes.iter().for_each(MemoryBackend::stop);
             }
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(10)));
             let (lock, took) = harness.timed(redlock.try_lock("x", TTL).acquire_timeout(ms(100))).await;
-            assert_eq!(lock.is_err(), silent, "{lock:?}");
+            assert_eq!(lock.is_err(), nodes_paused, "{lock:?}");
             assert!(took <= ms(expected), "{took:?}");
             if let Ok(lock) = lock {
                 assert!(lock.took() <= ms(11), "{:?}", lock.took());

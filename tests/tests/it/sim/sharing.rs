@@ -1,20 +1,25 @@
-//! Shared locks: readers beside each other, and never beside anybody else.
+//! Tests shared locks, which any number of readers can hold at once but never together with a writer.
+//!
+//! The tests cover acquiring, waiting, extending and transferring a shared lock, and the options that cannot
+//! be combined with one.
 
 use std::num::NonZeroU64;
 
 use futures_util::future::join_all;
 use redlock_core::{Error, InvalidRequest, Lock, LockParts, MemoryBackend, UnlockOutcome};
-use redlock_tests::harness::{Harness, Plain, ms, s};
+use redlock_tests::harness::{Harness, MinimalBackend, ms, s};
 
-use crate::sim::queue::{assert_nobody_queues, task};
+use crate::sim::queue::{assert_queues_empty, task};
 
-fn assert_read(harness: &Harness, key: &str, readers: usize) {
+/// Asserts that every node has exactly `readers` readers for `key`.
+fn assert_reader_count(harness: &Harness, key: &str, readers: usize) {
     let seen: Vec<_> = harness.nodes.iter().map(|node| node.readers(key)).collect();
     assert_eq!(seen, vec![readers; harness.nodes.len()]);
 }
 
+/// Also checks that concurrent readers need only one round trip, and that a writer excludes readers.
 #[test]
-fn readers_lock_together_in_one_trip_and_exclude_everybody_else() {
+fn readers_share_a_lock_and_exclude_writers() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
         let (redlock, other) = (harness.redlock(), harness.redlock());
@@ -22,7 +27,7 @@ fn readers_lock_together_in_one_trip_and_exclude_everybody_else() {
         let (readers, took) = harness.timed(join_all(readers.map(IntoFuture::into_future))).await;
         let readers: Vec<Lock> = readers.into_iter().map(Result::unwrap).collect();
         assert_eq!(took, ms(1));
-        assert_read(harness, "index", 3);
+        assert_reader_count(harness, "index", 3);
         for redlock in [&redlock, &other] {
             let refused = redlock.try_lock("index", s(10)).await;
             assert!(matches!(refused, Err(Error::Contended(_))), "{refused:?}");
@@ -35,12 +40,12 @@ fn readers_lock_together_in_one_trip_and_exclude_everybody_else() {
         assert!(redlock.try_lock("index", s(10)).shared().await.is_err());
         writer.unlock().await.unwrap();
         redlock.try_lock(["index", "log"], s(10)).shared().await.unwrap().unlock().await.unwrap();
-        assert_nobody_queues(&redlock);
+        assert_queues_empty(&redlock);
     });
 }
 
 #[test]
-fn a_reader_that_waits_gets_in_with_the_release() {
+fn waiting_readers_acquire_as_soon_as_the_writer_unlocks() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
         let redlock = harness.redlock();
@@ -54,12 +59,12 @@ fn a_reader_that_waits_gets_in_with_the_release() {
         let (locks, took) = harness.timed(join_all(readers)).await;
         assert!(took <= ms(5), "{took:?}");
         assert!(locks.iter().all(Result::is_ok));
-        assert_read(harness, "index", 5);
+        assert_reader_count(harness, "index", 5);
     });
 }
 
 #[test]
-fn each_reader_holds_and_extends_on_its_own() {
+fn each_reader_expires_and_extends_independently() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let read = || redlock.lock("index", s(1)).shared();
@@ -70,9 +75,9 @@ fn each_reader_holds_and_extends_on_its_own() {
         harness.sleep(1_000).await;
         assert_eq!([first.is_valid(), second.is_valid(), third.is_valid()], [true, false, true]);
         assert_eq!(second.unlock().await.unwrap(), UnlockOutcome::NotHeld);
-        assert_read(harness, "index", 2);
+        assert_reader_count(harness, "index", 2);
         harness.sleep(5_000).await;
-        assert_read(harness, "index", 1);
+        assert_reader_count(harness, "index", 1);
         assert!(third.is_valid() && !first.is_valid());
         third.unlock().await.unwrap();
         harness.assert_free("index");
@@ -80,21 +85,21 @@ fn each_reader_holds_and_extends_on_its_own() {
 }
 
 #[test]
-fn a_reader_survives_a_node_that_has_lost_its_keys_and_gets_it_back() {
+fn extending_a_shared_lock_restores_it_on_a_node_that_lost_its_keys() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let mut lock = redlock.lock("index", s(10)).shared().await.unwrap();
         harness.nodes[0].clear();
         lock.extend(s(10)).await.unwrap();
         harness.sleep(1).await;
-        assert_read(harness, "index", 1);
+        assert_reader_count(harness, "index", 1);
         harness.nodes.iter().for_each(MemoryBackend::clear);
         assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
     });
 }
 
 #[test]
-fn a_reader_is_handed_over() {
+fn shared_lock_can_be_transferred_to_another_manager() {
     Harness::new(3).test(async |harness| {
         let (redlock, other) = (harness.redlock(), harness.redlock());
         let staying = redlock.lock("index", s(10)).shared().await.unwrap();
@@ -103,18 +108,20 @@ fn a_reader_is_handed_over() {
         let parts: LockParts = serde_json::from_str(&text).unwrap();
         let taken = other.from_parts(&parts).await.unwrap();
         assert!(matches!(redlock.from_parts(&parts).await, Err(Error::Lost(_))));
-        assert_read(harness, "index", 2);
+        assert_reader_count(harness, "index", 2);
         assert!(taken.into_parts().shared);
         staying.unlock().await.unwrap();
 
-        // A binary format has no names, and needs each field.
-        let alone = redlock.lock("log", s(10)).await.unwrap().into_parts();
-        assert!(serde_json::to_string(&alone).unwrap().contains("shared"));
+        // `shared` is serialized even when it is `false`, because binary formats identify fields by position
+        // and cannot handle a missing field.
+        let exclusive = redlock.lock("log", s(10)).await.unwrap().into_parts();
+        assert!(serde_json::to_string(&exclusive).unwrap().contains("shared"));
     });
 }
 
+/// If a manager fences all locks by default, its shared locks succeed but have no fencing token.
 #[test]
-fn a_shared_lock_has_no_fencing_token_and_cannot_be_one_of_several() {
+fn shared_lock_rejects_fencing_semaphores_and_unsupported_backends() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let invalid = |error: Result<Lock, Error>| match error {
@@ -128,7 +135,7 @@ fn a_shared_lock_has_no_fencing_token_and_cannot_be_one_of_several() {
         );
         let permit = redlock.semaphore("exports", 3).lock(s(10)).shared().await;
         assert!(matches!(invalid(permit), InvalidRequest::NotShareable { .. }));
-        let plain = harness.redlock_over(Plain).lock("index", s(10)).shared().await;
+        let plain = harness.redlock_over(MinimalBackend).lock("index", s(10)).shared().await;
         assert_eq!(invalid(plain).to_string(), "the backend of node 0 does not support shared locks");
 
         let fencing = harness.builder().fenced().note("who").build().unwrap();

@@ -1,4 +1,7 @@
-//! When clients in several regions try the same lock at the same instant, exactly one of them acquires it.
+//! Tests split votes, in which competing clients each get some of the nodes but no client gets a quorum.
+//!
+//! When clients in several regions try the same lock at the same instant, exactly one of them must acquire
+//! it. The remaining tests check that a call can tell a split vote from a lock that is really held.
 
 use std::time::Duration;
 
@@ -10,7 +13,8 @@ use redlock_tests::{
     simulation::{Outage, Regions},
 };
 
-/// Runs 200 simultaneous starts, and checks that each has exactly one winner.
+/// Runs 200 simultaneous starts, and checks that each has exactly one winner. `round_trips` lists each
+/// client's round-trip time to each server, in milliseconds.
 fn assert_one_winner(round_trips: &[&[u64]], outage: Option<Outage>) {
     let round_trips = round_trips.iter().map(|client| client.iter().copied().map(ms).collect()).collect();
     let regions = Regions { round_trips, outage, start_within: ms(1) };
@@ -20,20 +24,20 @@ fn assert_one_winner(round_trips: &[&[u64]], outage: Option<Outage>) {
 }
 
 #[test]
-fn three_regions_have_one_winner() {
+fn simultaneous_try_locks_from_three_regions_have_one_winner() {
     assert_one_winner(&[&[2, 40, 150], &[40, 2, 150], &[150, 150, 2]], None);
     assert_one_winner(&[&[2, 40, 150], &[150, 2, 40], &[40, 150, 2]], None);
 }
 
 #[test]
-fn two_regions_have_one_winner_while_the_third_server_is_down() {
+fn simultaneous_try_locks_have_one_winner_while_a_server_is_down() {
     for outage in [Outage::RefusesConnections, Outage::Hangs] {
         assert_one_winner(&[&[2, 40, 150], &[40, 2, 150]], Some(outage));
     }
 }
 
 #[test]
-fn random_distances_have_one_winner() {
+fn simultaneous_try_locks_have_one_winner_with_random_latencies() {
     let mut rng = ChaCha8Rng::seed_from_u64(1);
     for seed in 0..500 {
         let regions = Regions::random(rng.random());
@@ -42,10 +46,11 @@ fn random_distances_have_one_winner() {
 }
 
 #[test]
-fn call_that_meets_only_split_votes_reports_no_quorum() {
+fn repeated_split_votes_end_in_a_no_quorum_error() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
-        // Two other clients keep one server each, with a new token for every attempt.
+        // Simulates two other clients that always occupy one node each. Their lock tokens keep changing, so
+        // they look like competing attempts and not like a holder.
         let other_clients = async {
             for attempt in 0..5_000 {
                 harness.nodes[0].set("x", format!("a{attempt:07}"), s(1));
@@ -64,7 +69,7 @@ fn call_that_meets_only_split_votes_reports_no_quorum() {
 }
 
 #[test]
-fn holder_with_a_majority_is_reported_after_one_round_trip() {
+fn try_lock_reports_a_majority_holder_after_one_round_trip() {
     Harness::new(3).test(async |harness| {
         let _held = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(40)));
@@ -75,7 +80,7 @@ fn holder_with_a_majority_is_reported_after_one_round_trip() {
 }
 
 #[test]
-fn holder_on_a_minority_is_reported_within_seconds_despite_a_long_node_timeout() {
+fn try_lock_reports_a_minority_holder_quickly_despite_a_long_node_timeout() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].shut_down();
         harness.nodes[1].set("x", "holder", s(600));

@@ -1,4 +1,8 @@
-//! How a turn of the queue is passed on: the end of a lock, a cancelled call, a call that nobody polls.
+//! Tests that a lock manager's wait queue always moves on to the next call.
+//!
+//! Calls of one manager that want the same lock wait in a queue, and normally only the call whose turn it is
+//! contacts the nodes. The turn must pass to the next call when the lock is released or expires, and when the
+//! call ahead panics, is cancelled or is no longer polled.
 
 use std::{
     future::{Future, IntoFuture, poll_fn},
@@ -14,10 +18,11 @@ use redlock_tests::{
     sim_runtime::poll_once,
 };
 
-use crate::sim::queue::{assert_nobody_queues, patient, queued, task};
+use crate::sim::queue::{assert_queues_empty, queued, request_without_polling, task};
 
-/// How a lock can end, with the time until its keys are gone. The validity of 10 s ends after 9.898 s.
-const ENDS: [(&str, u64); 9] = [
+/// The ways in which a holder can give up a lock, each with the time in milliseconds for which the keys stay
+/// on the nodes. Zero means that they are removed at once, and 10,000 that they stay for the whole TTL.
+const WAYS_TO_END: [(&str, u64); 9] = [
     ("unlock", 0),
     ("a dropped unlock", 0),
     ("drop", 0),
@@ -29,7 +34,9 @@ const ENDS: [(&str, u64); 9] = [
     ("leak", 10_000),
 ];
 
-async fn end(harness: &Harness, how: &str, mut lock: Lock) -> Option<Lock> {
+/// Gives up `lock` in the way that `how` names. Returns a lost lock, so that the caller can check that the
+/// queue moves on before the lock is dropped.
+async fn end_lock(harness: &Harness, how: &str, mut lock: Lock) -> Option<Lock> {
     match how {
         "unlock" => drop(lock.unlock().await.unwrap()),
         "a dropped unlock" => {
@@ -53,8 +60,8 @@ async fn end(harness: &Harness, how: &str, mut lock: Lock) -> Option<Lock> {
 }
 
 #[test]
-fn a_turn_is_passed_on_however_the_lock_ends() {
-    for (how, gone) in ENDS {
+fn next_queued_call_acquires_however_the_lock_ends() {
+    for (how, keys_remain_ms) in WAYS_TO_END {
         let harness = Harness::new(3);
         harness.run(async {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(2)));
@@ -64,44 +71,49 @@ fn a_turn_is_passed_on_however_the_lock_ends() {
             let waiter = task(&harness, queued(request).await);
             let requests = harness.requests()[0];
             harness.sleep(900).await;
-            assert_eq!(harness.requests()[0], requests, "{how}: the waiter stays at home");
+            assert_eq!(harness.requests()[0], requests, "{how}: a queued call should send no requests");
             let start = harness.now();
-            let rest = end(&harness, how, held).await;
+            let lost_lock = end_lock(&harness, how, held).await;
             let lock = waiter.await.unwrap();
             let took = harness.now() - start;
-            if gone == 0 {
+            if keys_remain_ms == 0 {
                 assert_eq!(lock.attempts(), 1, "{how}");
-                // After such a long time, others go first for a moment.
+                // The manager has held the lock for more than half a second, so it first backs off for five
+                // round trips to give other processes a chance.
                 assert!(took <= ms(2 + 2 + 5 * 2), "{how}: {took:?}");
             } else {
-                // The keys are on the nodes until their TTL ends, which the waiter finds out with its delays.
-                assert!((ms(gone - 910)..ms(gone - 900 + 110)).contains(&took), "{how}: {took:?}");
+                // The keys stay on the nodes until their TTL expires. The waiter acquires the lock within
+                // about one retry delay of that time.
+                assert!(
+                    (ms(keys_remain_ms - 910)..ms(keys_remain_ms - 900 + 110)).contains(&took),
+                    "{how}: {took:?}"
+                );
             }
-            drop(rest);
+            drop(lost_lock);
             lock.unlock().await.unwrap();
             harness.sleep(50).await;
             if how != "leak" {
-                assert_nobody_queues(&redlock);
+                assert_queues_empty(&redlock);
             }
         });
     }
 }
 
 #[test]
-fn a_lapsed_lock_is_waited_for_until_its_validity_ends_and_no_longer() {
+fn queued_call_proceeds_exactly_when_the_holders_validity_ends() {
     for extended in [false, true] {
         let harness = Harness::new(3);
         harness.run(async {
             let redlock = harness.redlock();
             let mut held = redlock.lock("x", s(10)).await.unwrap();
-            let call = queued(patient(&redlock, "x")).await;
+            let call = queued(request_without_polling(&redlock, "x")).await;
             let waiter = task(&harness, call);
             harness.sleep(1_000).await;
             if extended {
                 held.extend(s(20)).await.unwrap();
             }
             let (deadline, requests) = (harness.now() + held.remaining(), harness.requests()[0]);
-            // Another client's commands have deleted the keys, which nobody notices.
+            // Another client deletes the keys. Neither the holder nor the queued call notices.
             harness.nodes.iter().for_each(MemoryBackend::clear);
             let lock = waiter.await.unwrap();
             assert_eq!(harness.now(), deadline);
@@ -110,13 +122,13 @@ fn a_lapsed_lock_is_waited_for_until_its_validity_ends_and_no_longer() {
             assert!(lock.is_valid());
             lock.unlock().await.unwrap();
             harness.sleep(1).await;
-            assert_nobody_queues(&redlock);
+            assert_queues_empty(&redlock);
         });
     }
 }
 
 #[test]
-fn a_panic_under_a_lock_passes_the_turn_on() {
+fn next_queued_call_acquires_after_the_holder_panics() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
@@ -136,35 +148,36 @@ fn a_panic_under_a_lock_passes_the_turn_on() {
                 break true;
             }
             if call.is_none() {
-                call = Some(queued(patient(&redlock, "x")).await);
+                call = Some(queued(request_without_polling(&redlock, "x")).await);
             }
         };
         assert!(panicked);
         let lock = call.unwrap().await.unwrap();
         assert_eq!(lock.attempts(), 1);
         lock.unlock().await.unwrap();
-        assert_nobody_queues(&redlock);
+        assert_queues_empty(&redlock);
     });
 }
 
-/// The first waiter is dropped after any number of polls: in the queue, at its turn, in its round.
+/// Cancels the first waiter at different times: while it is queued, when its turn comes, and during its
+/// attempt. Any keys that it has written must not make the second waiter's attempt fail.
 #[test]
-fn a_cancelled_waiter_passes_its_turn_on_and_its_keys_are_in_nobodys_way() {
+fn cancelled_waiter_does_not_delay_the_next_queued_call() {
     for after in 0..40 {
         let harness = Harness::new(3);
         harness.run(async {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(10)));
             let redlock = harness.redlock();
             let held = redlock.lock("x", s(10)).await.unwrap();
-            let first = queued(patient(&redlock, "x")).await;
-            let waiter = task(&harness, queued(patient(&redlock, "x")).await);
+            let first = queued(request_without_polling(&redlock, "x")).await;
+            let waiter = task(&harness, queued(request_without_polling(&redlock, "x")).await);
             let cancelled = harness.cancel_after(ms(after), first);
             let unlocked = async {
                 harness.sleep(10).await;
                 held.unlock().await.unwrap();
             };
             let (lock, ()) = tokio::join!(cancelled, unlocked);
-            // Won in time, and dropped at once.
+            // If the first waiter acquired the lock before it was cancelled, release that lock now.
             drop(lock);
             let lock = waiter.await.unwrap();
             assert_eq!(lock.attempts(), 1, "after {after} ms");
@@ -172,22 +185,22 @@ fn a_cancelled_waiter_passes_its_turn_on_and_its_keys_are_in_nobodys_way() {
             assert!(harness.runtime.elapsed() <= latest, "{after}: {:?}", harness.runtime.elapsed());
             lock.unlock().await.unwrap();
             harness.sleep(100).await;
-            assert_nobody_queues(&redlock);
+            assert_queues_empty(&redlock);
             harness.assert_free("x");
         });
-        harness.assert_at_rest();
+        harness.assert_idle();
     }
 }
 
 #[test]
-fn the_end_of_a_lock_passes_the_turn_on_although_a_lapsed_guard_still_lives() {
+fn expired_lock_that_is_not_dropped_does_not_block_the_queue() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
-        let lapsed = redlock.lock("x", s(1)).await.unwrap();
+        let expired = redlock.lock("x", s(1)).await.unwrap();
         harness.sleep(2_000).await;
         let won = redlock.try_lock("x", s(600)).await.unwrap();
-        let waiter = task(&harness, queued(patient(&redlock, "x")).await);
+        let waiter = task(&harness, queued(request_without_polling(&redlock, "x")).await);
         harness.sleep(100).await;
         let ((), took) = harness
             .timed(async {
@@ -195,23 +208,23 @@ fn the_end_of_a_lock_passes_the_turn_on_although_a_lapsed_guard_still_lives() {
                 waiter.await.unwrap().unlock().await.unwrap();
             })
             .await;
-        // No more than the pause of a process that has had it for long.
+        // The only delay allowed is the backoff of a manager that has held the lock for a long time.
         assert!(took < ms(200), "{took:?}");
-        drop(lapsed);
+        drop(expired);
         harness.sleep(1).await;
-        assert_nobody_queues(&redlock);
+        assert_queues_empty(&redlock);
     });
 }
 
-/// As on a runtime that nobody drives: it has its turn, and does nothing.
+/// The first waiter gets its turn but never uses it, which happens if its runtime is no longer driven.
 #[test]
-fn a_waiter_that_nobody_polls_is_passed_over() {
+fn queued_call_that_is_not_polled_is_skipped() {
     for (held_for, ttl) in [(0, s(60)), (1_000, s(60)), (1_000, s(3_600))] {
         let harness = Harness::new(3);
         harness.run(async {
             let redlock = harness.redlock();
             let held = redlock.lock("x", ttl).await.unwrap();
-            let stuck = queued(patient(&redlock, "x")).await;
+            let stuck = queued(request_without_polling(&redlock, "x")).await;
             let request = redlock.lock("x", s(60)).retry_forever().retry_delay(ms(100)).retry_jitter(ms(0));
             let waiter = task(&harness, queued(request).await);
             harness.sleep(held_for).await;
@@ -219,7 +232,7 @@ fn a_waiter_that_nobody_polls_is_passed_over() {
             let (lock, took) = harness.timed(waiter).await;
             let lock = lock.unwrap();
             assert!(took <= ms(1_101) && lock.attempts() == 1, "{held_for} ms of {ttl:?}: {took:?}");
-            // It goes on as if it were alone: it is refused, and waits for its delay.
+            // When the skipped call is polled again, it finds the lock held and keeps waiting.
             let mut stuck = stuck;
             for _ in 0..3 {
                 assert!(poll_once(&mut stuck).await.is_pending());
@@ -227,14 +240,14 @@ fn a_waiter_that_nobody_polls_is_passed_over() {
             lock.unlock().await.unwrap();
             drop(stuck);
             harness.sleep(1).await;
-            assert_nobody_queues(&redlock);
+            assert_queues_empty(&redlock);
         });
     }
 }
 
-/// A call whose round nobody polls any more.
+/// The first call sends its requests and is then never polled again.
 #[test]
-fn a_round_that_nobody_polls_is_passed_over() {
+fn attempt_that_is_no_longer_polled_does_not_block_the_queue() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes.iter().for_each(MemoryBackend::stop);
@@ -245,11 +258,12 @@ fn a_round_that_nobody_polls_is_passed_over() {
         harness.nodes.iter().for_each(MemoryBackend::clear);
         let request = redlock.lock("x", s(10)).retry_forever().retry_delay(ms(100)).retry_jitter(ms(0));
         let (lock, took) = harness.timed(request).await;
-        // The timeout of the round, half a second, and the grace.
+        // The second call has to wait for the stalled attempt's node timeout of 500 ms, and then for the
+        // grace period that the queue gives a stalled call.
         assert!(took <= ms(1_600), "{took:?}");
         lock.unwrap().unlock().await.unwrap();
         drop(stuck);
         harness.sleep(100).await;
-        assert_nobody_queues(&redlock);
+        assert_queues_empty(&redlock);
     });
 }

@@ -1,12 +1,16 @@
-//! Locks that are kept alive: `using` and `KeepAlive`.
+//! Tests locks that are extended automatically, by `using` or by a `KeepAlive` guard.
+//!
+//! `using` runs a closure under a lock, and must cancel the closure if the lock is lost. The tests also check
+//! how often a lock is extended, which faults it survives, and when it is released.
 
 use std::{cell::Cell, future::pending, time::Duration};
 
 use redlock_core::{BackendErrorKind, Error, Lease, Runtime, UnlockOutcome};
 use redlock_tests::harness::{Harness, ms, s};
 
-/// How long `using` took, and what it returned, when the keys are stolen 100 ms after the start.
-fn stolen(ttl: Duration) -> (Result<(), Error>, Duration) {
+/// Runs `using` while another client overwrites the lock's keys after 100 ms. Returns the result of `using`
+/// and how long it took.
+fn run_with_stolen_lock(ttl: Duration) -> (Result<(), Error>, Duration) {
     let harness = Harness::new(3);
     harness.run(async {
         let nodes = harness.nodes.clone();
@@ -21,17 +25,17 @@ fn stolen(ttl: Duration) -> (Result<(), Error>, Duration) {
 }
 
 #[test]
-fn a_routine_whose_lock_is_stolen_is_stopped_before_the_validity_ends() {
+fn using_cancels_the_closure_when_the_lock_is_stolen() {
     for (ttl, validity) in [(s(1), ms(988)), (s(2), ms(1_978))] {
-        let (result, took) = stolen(ttl);
+        let (result, took) = run_with_stolen_lock(ttl);
         assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
         assert!(took <= validity, "{took:?}");
-        assert!((ttl / 3..=ttl / 2).contains(&took), "the first extension finds it: {took:?}");
+        assert!((ttl / 3..=ttl / 2).contains(&took), "the first extension should detect the loss: {took:?}");
     }
 }
 
 #[test]
-fn a_routine_is_stopped_at_the_deadline_whatever_the_nodes_do() {
+fn using_cancels_the_closure_when_validity_ends_despite_node_faults() {
     let faults: [fn(&Harness); 4] = [
         |harness| harness.nodes.iter().for_each(|node| node.stop()),
         |harness| harness.nodes.iter().for_each(|node| node.shut_down()),
@@ -43,8 +47,8 @@ fn a_routine_is_stopped_at_the_deadline_whatever_the_nodes_do() {
     for (number, fault) in faults.into_iter().enumerate() {
         let harness = Harness::new(3);
         harness.run(async {
-            let (guard, runtime) = (Stopped::default(), harness.runtime.clone());
-            let stopped = guard.flag.clone();
+            let (guard, runtime) = (DropFlag::default(), harness.runtime.clone());
+            let dropped = guard.flag.clone();
             let running = harness.redlock().lock("x", s(1)).using(|_| async move {
                 let _guard = guard;
                 runtime.sleep(s(60)).await;
@@ -56,24 +60,25 @@ fn a_routine_is_stopped_at_the_deadline_whatever_the_nodes_do() {
             let ((result, took), ()) = tokio::join!(harness.timed(running), disturbed);
             assert!(matches!(result, Err(Error::Lost(_))), "{number}: {result:?}");
             assert_eq!(took, ms(988), "{number}");
-            assert!(stopped.get(), "{number}: the routine is dropped");
+            assert!(dropped.get(), "{number}: the closure's future should have been dropped");
         });
     }
 }
 
+/// Sets `flag` when it is dropped, so that a test can tell that a closure's future was dropped.
 #[derive(Default)]
-struct Stopped {
+struct DropFlag {
     flag: std::rc::Rc<Cell<bool>>,
 }
 
-impl Drop for Stopped {
+impl Drop for DropFlag {
     fn drop(&mut self) {
         self.flag.set(true);
     }
 }
 
 #[test]
-fn a_routine_that_sees_the_loss_returns_its_own_result() {
+fn closure_that_handles_the_lost_lock_returns_its_own_result() {
     let harness = Harness::new(3);
     harness.run(async {
         let nodes = harness.nodes.clone();
@@ -89,7 +94,7 @@ fn a_routine_that_sees_the_loss_returns_its_own_result() {
 }
 
 #[test]
-fn a_result_is_not_hidden_by_an_unlock_that_fails() {
+fn using_returns_the_closures_result_even_if_the_unlock_fails() {
     let harness = Harness::new(3);
     harness.run(async {
         let nodes = harness.nodes.clone();
@@ -102,10 +107,10 @@ fn a_result_is_not_hidden_by_an_unlock_that_fails() {
 }
 
 #[test]
-fn using_settles_at_once_when_the_routine_is_done_while_an_extension_hangs() {
-    // One node hangs: `using` does not wait. All hang: it waits no longer than the round of the unlock, 300
-    // ms.
-    for (hanging, most) in [(1, ms(0)), (3, ms(300))] {
+fn using_does_not_wait_for_a_hanging_extension_after_the_closure_ends() {
+    // If one node hangs, `using` returns as soon as the closure ends. If all nodes hang, it waits only for
+    // the unlock to time out, which takes 300 ms.
+    for (hanging, max_delay) in [(1, ms(0)), (3, ms(300))] {
         let harness = Harness::new(3);
         harness.run(async {
             let (nodes, runtime) = (harness.nodes.clone(), harness.runtime.clone());
@@ -117,17 +122,17 @@ fn using_settles_at_once_when_the_routine_is_done_while_an_extension_hangs() {
             });
             let (result, took) = harness.timed(result).await;
             assert_eq!(result.unwrap(), "done");
-            assert!((ms(2_100)..=ms(2_100) + most).contains(&took), "{hanging}: {took:?}");
+            assert!((ms(2_100)..=ms(2_100) + max_delay).contains(&took), "{hanging}: {took:?}");
             harness.nodes.iter().for_each(|node| node.resume());
             harness.sleep(10_000).await;
             harness.assert_free("x");
         });
-        harness.assert_at_rest();
+        harness.assert_idle();
     }
 }
 
 #[test]
-fn a_lock_is_extended_every_third_to_half_of_its_ttl_and_no_more_often() {
+fn using_extends_the_lock_every_third_to_half_of_its_ttl() {
     let harness = Harness::new(3);
     harness.run(async {
         let runtime = harness.runtime.clone();
@@ -160,7 +165,7 @@ fn failing_extensions_are_retried_at_a_bounded_rate() {
 }
 
 #[test]
-fn one_failed_extension_is_no_loss() {
+fn lock_survives_one_failed_extension() {
     let faults: [fn(&Harness); 3] = [
         |harness| harness.nodes.iter().for_each(|node| node.lose_next_replies(1)),
         |harness| harness.nodes.iter().for_each(|node| node.fail_next(1, BackendErrorKind::Transient)),
@@ -182,44 +187,44 @@ fn one_failed_extension_is_no_loss() {
 }
 
 #[test]
-fn nothing_is_left_when_using_is_over() {
-    for over_at in [ms(1), ms(333), ms(334), ms(5_000)] {
+fn using_leaves_no_tasks_or_timers_behind() {
+    for work_time in [ms(1), ms(333), ms(334), ms(5_000)] {
         let harness = Harness::new(3);
         harness.run(async {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(2)));
             let runtime = harness.runtime.clone();
             harness
                 .redlock()
-                .using("x", s(1), |_| async move { runtime.sleep(over_at).await })
+                .using("x", s(1), |_| async move { runtime.sleep(work_time).await })
                 .await
                 .unwrap();
             harness.sleep(60).await;
-            harness.assert_at_rest();
+            harness.assert_idle();
         });
     }
 }
 
 #[test]
-fn using_that_is_dropped_drops_the_routine_and_releases() {
+fn cancelling_using_drops_the_closure_and_releases_the_lock() {
     let harness = Harness::new(3);
     harness.run(async {
-        let (guard, runtime) = (Stopped::default(), harness.runtime.clone());
-        let stopped = guard.flag.clone();
+        let (guard, runtime) = (DropFlag::default(), harness.runtime.clone());
+        let dropped = guard.flag.clone();
         let redlock = harness.redlock();
         let using = redlock.using("x", s(1), |_| async move {
             let _guard = guard;
             runtime.sleep(s(60)).await;
         });
         assert!(harness.cancel_after(s(5), using).await.is_none());
-        assert!(stopped.get());
+        assert!(dropped.get());
         harness.sleep(10).await;
         harness.assert_free("x");
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn using_has_the_options_of_a_lock() {
+fn using_accepts_the_same_options_as_lock() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
@@ -232,7 +237,8 @@ fn using_has_the_options_of_a_lock() {
         assert!(matches!(result, Err(Error::Contended(_))), "{result:?}");
         assert!((ms(4_900)..=s(5)).contains(&took), "{took:?}");
         other.unlock().await.unwrap();
-        // The pause after a long hold passes.
+        // The manager backs off after it has held a lock for a long time. Wait until that backoff is over, so
+        // that it does not affect the timing below.
         harness.sleep(10).await;
 
         let (runtime, ttl) = (harness.runtime.clone(), s(1));
@@ -240,24 +246,24 @@ fn using_has_the_options_of_a_lock() {
         let (result, took) = harness.timed(held).await;
         assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
         assert!((ms(4_940)..=s(5)).contains(&took), "{took:?}");
-        // In any order.
+        // Options can be set both before and after `.using(..)`.
         let late = redlock.lock("x", ttl).retry_count(2).using(|_| async { 1 }).retry_delay(ms(7));
         assert_eq!(late.await.unwrap(), 1);
         harness.sleep(10).await;
     });
-    harness.assert_at_rest();
+    harness.assert_idle();
 }
 
 #[test]
-fn using_is_sent_to_another_thread_when_its_routine_can_be() {
-    fn sent<T: Send + 'static>(future: T) -> T {
+fn using_is_send_when_its_closure_is_send() {
+    fn assert_send<T: Send + 'static>(future: T) -> T {
         future
     }
     let harness = Harness::new(3);
     harness.run(async {
-        let used = sent(harness.redlock().using("x", s(1), |lease| async move { lease.is_valid() }));
-        assert!(sent(used.into_future()).await.unwrap());
-        // A routine that cannot be sent runs in place.
+        let used = assert_send(harness.redlock().using("x", s(1), |lease| async move { lease.is_valid() }));
+        assert!(assert_send(used.into_future()).await.unwrap());
+        // A closure that is not `Send` also works, if the call is awaited on the current thread.
         let count = std::rc::Rc::new(Cell::new(0));
         let counted = count.clone();
         let used = harness.redlock().using("x", s(1), |_| async move { counted.set(counted.get() + 1) });
@@ -267,22 +273,22 @@ fn using_is_sent_to_another_thread_when_its_routine_can_be() {
 }
 
 #[test]
-fn a_lock_is_held_no_longer_than_the_longest_hold() {
-    for (ttl, longest) in [(s(1), s(5)), (s(10), s(5)), (s(4), s(5))] {
+fn using_loses_the_lock_when_max_hold_is_reached() {
+    for (ttl, hold_limit) in [(s(1), s(5)), (s(10), s(5)), (s(4), s(5))] {
         let harness = Harness::new(3);
         harness.run(async {
             let runtime = harness.runtime.clone();
-            let request = harness.redlock().lock("x", ttl).max_hold(longest);
+            let request = harness.redlock().lock("x", ttl).max_hold(hold_limit);
             let (result, took) =
                 harness.timed(request.using(|_| async move { runtime.sleep(s(60)).await })).await;
             assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
-            assert!(took <= longest && took >= longest - ms(60), "TTL {ttl:?}: {took:?}");
+            assert!(took <= hold_limit && took >= hold_limit - ms(60), "TTL {ttl:?}: {took:?}");
         });
     }
 }
 
 #[test]
-fn a_guard_keeps_a_lock_alive_until_it_is_stopped() {
+fn keep_alive_extends_the_lock_until_stopped_or_unlocked() {
     let harness = Harness::new(3);
     harness.run(async {
         let guard = harness.redlock().lock("x", s(1)).await.unwrap().keep_alive();
@@ -293,7 +299,7 @@ fn a_guard_keeps_a_lock_alive_until_it_is_stopped() {
         let lock = guard.stop();
         assert!(lock.is_valid());
         harness.sleep(1_000).await;
-        assert!(!lease.is_valid(), "nobody extends it any more");
+        assert!(!lease.is_valid(), "the lock should expire after `stop`");
         drop(lock);
 
         let guard = harness.redlock().lock("x", s(1)).await.unwrap().keep_alive();
@@ -304,12 +310,12 @@ fn a_guard_keeps_a_lock_alive_until_it_is_stopped() {
         lease.lost().await;
         harness.sleep(100).await;
         harness.assert_free("x");
-        harness.assert_at_rest();
+        harness.assert_idle();
     });
 }
 
 #[test]
-fn a_node_that_flaps_does_not_bring_a_lock_down() {
+fn lock_survives_a_node_that_keeps_restarting() {
     let harness = Harness::new(3);
     harness.run(async {
         let node = harness.nodes[0].clone();
@@ -332,11 +338,11 @@ fn a_node_that_flaps_does_not_bring_a_lock_down() {
         assert!(harness.requests()[0] < 3 * 610, "{:?}", harness.requests());
         harness.sleep(10_000).await;
     });
-    harness.assert_at_rest();
+    harness.assert_idle();
 }
 
 #[test]
-fn a_lock_that_is_kept_alive_late_is_extended_at_once() {
+fn keep_alive_extends_at_once_when_little_validity_is_left() {
     let harness = Harness::new(3);
     harness.run(async {
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();
@@ -346,7 +352,7 @@ fn a_lock_that_is_kept_alive_late_is_extended_at_once() {
         assert!(guard.is_valid());
         guard.unlock().await.unwrap();
 
-        // Granted so late that little of the validity is left.
+        // The same applies to `using` when slow replies have used up most of the validity.
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(700)));
         let redlock = harness.builder().node_timeout(s(1)).build().unwrap();
         let (nodes, runtime) = (harness.nodes.clone(), harness.runtime.clone());
@@ -359,60 +365,62 @@ fn a_lock_that_is_kept_alive_late_is_extended_at_once() {
     });
 }
 
-/// How a lock ends while a task that was started under it still works.
+/// The ways in which a holder can give up a lock while a task that it spawned is still working with a
+/// `Lease`.
 #[derive(Clone, Copy, Debug)]
 enum End {
-    /// As when the client of a web handler hangs up.
+    /// The `using` call is cancelled, for example because the client of a web handler disconnects.
     CallIsDropped,
-    RoutineReturns,
+    ClosureReturns,
     GuardIsDropped,
     LockIsDropped,
 }
 
 #[test]
-fn a_lock_that_is_dropped_is_free_once_nobody_works_under_it_any_more() {
-    for end in [End::CallIsDropped, End::RoutineReturns, End::GuardIsDropped, End::LockIsDropped] {
-        // The work ends before the TTL of the dropped lock, or after it.
-        for (works, free_after) in [(s(3), ms(2_000)..=ms(2_001)), (s(60), ms(8_900)..=ms(10_100))] {
+fn dropped_lock_stays_held_until_its_leases_are_dropped_or_it_expires() {
+    for end in [End::CallIsDropped, End::ClosureReturns, End::GuardIsDropped, End::LockIsDropped] {
+        // In the first case, the task drops its lease before the lock expires. In the second, the lock
+        // expires first.
+        for (work_time, expected_wait) in [(s(3), ms(2_000)..=ms(2_001)), (s(60), ms(8_900)..=ms(10_100))] {
             let harness = Harness::new(3);
             harness.run(async {
                 let (redlock, runtime) = (harness.redlock(), harness.runtime.clone());
-                let work = |lease: Lease| {
-                    let there = runtime.clone();
+                let spawn_work = |lease: Lease| {
+                    let task_runtime = runtime.clone();
                     runtime.spawn(Box::pin(async move {
-                        there.sleep(works).await;
+                        task_runtime.sleep(work_time).await;
                         drop(lease);
                     }));
                 };
                 match end {
                     End::CallIsDropped => {
                         let call = redlock.using("x", s(10), |lease| async {
-                            work(lease);
+                            spawn_work(lease);
                             pending::<()>().await;
                         });
                         assert!(harness.cancel_after(s(1), call).await.is_none());
                     }
-                    End::RoutineReturns => {
+                    End::ClosureReturns => {
                         let call = redlock.using("x", s(10), |lease| async {
-                            work(lease);
+                            spawn_work(lease);
                             harness.sleep(1_000).await;
                         });
                         call.await.unwrap();
                     }
                     End::GuardIsDropped => {
                         let guard = redlock.lock("x", s(10)).await.unwrap().keep_alive();
-                        work(guard.lease());
+                        spawn_work(guard.lease());
                         harness.sleep(1_000).await;
                     }
                     End::LockIsDropped => {
                         let lock = redlock.lock("x", s(10)).await.unwrap();
-                        work(lock.lease());
+                        spawn_work(lock.lease());
                         harness.sleep(1_000).await;
                     }
                 }
                 let next = harness.redlock().lock("x", s(10)).retry_forever();
                 let (next, took) = harness.timed(next).await;
-                assert!(free_after.contains(&took), "{end:?}, works for {works:?}: {took:?}");
+                assert!(expected_wait.contains(&took), "{end:?}, working for {work_time:?}: {took:?}");
                 next.unwrap().unlock().await.unwrap();
             });
         }
@@ -420,7 +428,7 @@ fn a_lock_that_is_dropped_is_free_once_nobody_works_under_it_any_more() {
 }
 
 #[test]
-fn an_unlock_says_that_the_work_has_ended() {
+fn explicit_unlock_releases_the_lock_even_while_a_lease_exists() {
     let harness = Harness::new(3);
     harness.run(async {
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();

@@ -1,13 +1,16 @@
-//! How long an acquire waits: silent nodes, retries, bounds.
+//! Tests how long a call waits to acquire a lock, and which error it returns when it gives up.
+//!
+//! The tests cover unresponsive nodes, retry delays and `acquire_timeout`. They run on simulated time, so
+//! they can assert exact durations.
 
 use std::{future::IntoFuture, time::Duration};
 
 use redlock_core::{BackendErrorKind, Error, LockBackend, MemoryBackend, UnlockOutcome};
-use redlock_tests::harness::{Harness, answers, attempts, ms, s};
+use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s};
 
 #[test]
-fn a_minority_that_is_silent_or_slow_delays_no_call_that_the_others_decide() {
-    const TRIP: Duration = Duration::from_millis(2);
+fn slow_or_unresponsive_minority_does_not_delay_any_operation() {
+    const RTT: Duration = Duration::from_millis(2);
     for (nodes, slow, fenced) in [(3, 1, false), (3, 1, true), (5, 2, false), (5, 2, true)] {
         for stops in [true, false] {
             let harness = Harness::new(nodes);
@@ -17,34 +20,34 @@ fn a_minority_that_is_silent_or_slow_delays_no_call_that_the_others_decide() {
                     match position < slow {
                         true if stops => node.stop(),
                         true => node.delay_replies(ms(400)),
-                        false => node.delay_replies(TRIP),
+                        false => node.delay_replies(RTT),
                     }
                 }
                 let builder = harness.builder();
                 let redlock = if fenced { builder.fenced() } else { builder }.build().unwrap();
                 let (lock, took) = harness.timed(redlock.lock("x", s(10))).await;
                 let mut lock = lock.unwrap();
-                assert_eq!(took, TRIP, "lock: {case}");
+                assert_eq!(took, RTT, "lock: {case}");
                 let (extended, took) = harness.timed(lock.extend(s(10))).await;
                 assert!(extended.is_ok());
-                assert_eq!(took, TRIP, "extend: {case}");
+                assert_eq!(took, RTT, "extend: {case}");
                 let parts = lock.into_parts();
                 let (lock, took) = harness.timed(redlock.from_parts(&parts)).await;
                 let lock = lock.unwrap();
-                assert_eq!(took, TRIP, "from_parts: {case}");
+                assert_eq!(took, RTT, "from_parts: {case}");
                 let (unlocked, took) = harness.timed(lock.unlock()).await;
                 assert_eq!(unlocked.unwrap(), UnlockOutcome::Released);
-                assert_eq!(took, TRIP, "unlock: {case}");
+                assert_eq!(took, RTT, "unlock: {case}");
                 let (used, took) = harness.timed(redlock.using("x", s(10), |_| async {})).await;
                 assert!(used.is_ok());
-                assert_eq!(took, 2 * TRIP, "using: {case}");
+                assert_eq!(took, 2 * RTT, "using: {case}");
             });
         }
     }
 }
 
 #[test]
-fn a_round_that_a_silent_node_decides_ends_with_the_node_timeout() {
+fn attempt_that_depends_on_an_unresponsive_node_ends_at_the_node_timeout() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[0].stop();
@@ -52,7 +55,7 @@ fn a_round_that_a_silent_node_decides_ends_with_the_node_timeout() {
         let (error, took) = harness.timed(harness.redlock().lock("x", s(10)).retry_count(0)).await;
         let error = error.unwrap_err();
         assert!(matches!(error, Error::Contended(_)), "{error}");
-        assert_eq!(answers(&error), "xrg");
+        assert_eq!(outcome_codes(&error), "xrg");
         assert!(
             (ms(1_000)..ms(1_500)).contains(&took),
             "one node timeout for the silent node, and one to rule out a split vote: {took:?}"
@@ -63,7 +66,7 @@ fn a_round_that_a_silent_node_decides_ends_with_the_node_timeout() {
 }
 
 #[test]
-fn without_nodes_the_error_names_each_of_them_within_the_bound() {
+fn no_quorum_error_arrives_in_time_and_names_the_failed_nodes() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[0].shut_down();
@@ -88,7 +91,7 @@ fn without_nodes_the_error_names_each_of_them_within_the_bound() {
 }
 
 #[test]
-fn waiting_ends_before_the_deadline_with_a_last_attempt_close_to_it() {
+fn call_keeps_retrying_until_shortly_before_the_acquire_timeout() {
     let harness = Harness::new(3);
     harness.run(async {
         for node in &harness.nodes {
@@ -110,7 +113,7 @@ fn waiting_ends_before_the_deadline_with_a_last_attempt_close_to_it() {
 }
 
 #[test]
-fn custom_delays_are_waited_for() {
+fn custom_retry_delays_are_used_between_attempts() {
     let harness = Harness::new(1);
     harness.run(async {
         harness.nodes[0].set("x", "other", s(60));
@@ -121,18 +124,20 @@ fn custom_delays_are_waited_for() {
     });
 }
 
-/// Two contenders split four live nodes two to two, and a fifth one is silent: its vote could still decide
-/// each round. While each contender waits for it, it keeps the other from winning.
+/// Two clients each get two of five nodes, so the unresponsive fifth node could still decide the attempt. If
+/// the clients waited for its vote, their keys would block each other for a whole node timeout.
 #[test]
-fn contenders_do_not_wait_for_a_silent_node_with_their_keys_in_each_others_way() {
+fn split_vote_is_retried_without_waiting_for_an_unresponsive_node() {
     for seed in 0..20 {
         let harness = Harness::seeded(seed, 5);
         harness.run(async {
             harness.nodes[4].stop();
-            let contend = async |home: [usize; 2]| {
+            let contend = async |near_nodes: [usize; 2]| {
                 let redlock = harness.redlock_over(|node| {
-                    let near = home.iter().any(|home| harness.nodes[*home].name() == node.name());
-                    harness.detour(node, move |verb| ms(if verb == "acquire" { u64::from(!near) } else { 2 }))
+                    let near = near_nodes.iter().any(|index| harness.nodes[*index].name() == node.name());
+                    harness.with_request_delay(node, move |verb| {
+                        ms(if verb == "acquire" { u64::from(!near) } else { 2 })
+                    })
                 });
                 for _ in 0..20 {
                     let request =
@@ -143,21 +148,22 @@ fn contenders_do_not_wait_for_a_silent_node_with_their_keys_in_each_others_way()
                 }
             };
             let (_, took) = harness.timed(async { tokio::join!(contend([0, 1]), contend([2, 3])) }).await;
-            // The node timeout is a second, and the first round of each may take it.
+            // Each client's first attempt may take the whole node timeout of 1 s, because the client does not
+            // yet know that node 4 is unresponsive.
             assert!(took < s(5), "seed {seed}: {took:?}");
         });
     }
 }
 
 #[test]
-fn a_lone_client_waits_for_a_node_that_was_silent_before() {
+fn uncontended_attempt_waits_for_a_previously_unresponsive_node() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[0].stop();
         harness.nodes[1].shut_down();
         let redlock = harness.redlock();
         redlock.try_lock("x", s(20)).await.unwrap_err();
-        // Back, but slower than the other node.
+        // Node 0 responds again, but more slowly than node 2.
         harness.nodes[0].resume();
         harness.nodes[0].delay_replies(ms(300));
         let lock = redlock.try_lock("x", s(20)).await.unwrap();
@@ -166,7 +172,7 @@ fn a_lone_client_waits_for_a_node_that_was_silent_before() {
 }
 
 #[test]
-fn a_node_that_answers_again_is_waited_for_under_contention() {
+fn contended_attempt_waits_for_a_node_that_has_recovered() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
@@ -183,7 +189,7 @@ fn a_node_that_answers_again_is_waited_for_under_contention() {
 }
 
 #[test]
-fn contention_is_distinguished_from_silence_whichever_node_replies_first() {
+fn held_lock_is_reported_as_contended_in_any_reply_order_with_a_node_down() {
     for slow in 1..3 {
         let harness = Harness::new(3);
         harness.run(async {
@@ -198,8 +204,10 @@ fn contention_is_distinguished_from_silence_whichever_node_replies_first() {
     }
 }
 
+/// If the first call marked the nodes as unresponsive, the second call would abandon its first attempt as
+/// soon as node 0 refused it.
 #[test]
-fn a_timeout_that_was_cut_short_says_nothing_about_a_node() {
+fn timeout_shortened_by_a_tiny_ttl_does_not_mark_nodes_unresponsive() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[0].set("x", "other", s(60));
@@ -213,7 +221,7 @@ fn a_timeout_that_was_cut_short_says_nothing_about_a_node() {
 }
 
 #[test]
-fn the_last_attempt_waits_for_silent_nodes_too() {
+fn last_attempt_waits_for_previously_unresponsive_nodes() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
@@ -230,7 +238,7 @@ fn the_last_attempt_waits_for_silent_nodes_too() {
 }
 
 #[test]
-fn a_bounded_wait_is_used_when_it_is_shorter_than_a_node_timeout() {
+fn acquire_timeout_shorter_than_the_node_timeout_still_allows_retries() {
     for (ttl, wait) in [(s(60), s(2)), (s(60), s(3)), (s(10), ms(500)), (s(3_600), s(60))] {
         let harness = Harness::new(3);
         harness.run(async {
@@ -244,19 +252,20 @@ fn a_bounded_wait_is_used_when_it_is_shorter_than_a_node_timeout() {
 }
 
 #[test]
-fn a_lock_that_lapses_shortly_before_the_end_of_a_bounded_wait_is_won() {
+fn lock_that_expires_just_before_the_acquire_timeout_is_acquired() {
     for seed in 0..20 {
-        for (wait, lapses) in [(s(3), ms(2_800)), (s(3), ms(2_940)), (s(30), ms(29_900)), (ms(400), ms(340))]
+        for (wait, expires_after) in
+            [(s(3), ms(2_800)), (s(3), ms(2_940)), (s(30), ms(29_900)), (ms(400), ms(340))]
         {
             let harness = Harness::seeded(seed, 3);
             harness.run(async {
                 for node in &harness.nodes {
                     node.delay_replies(ms(2));
-                    node.set("x", "other", lapses);
+                    node.set("x", "other", expires_after);
                 }
                 let request = harness.redlock().lock("x", s(60)).retry_forever().acquire_timeout(wait);
                 let (lock, took) = harness.timed(request).await;
-                assert!(lock.is_ok(), "{lapses:?} of {wait:?}: {lock:?} after {took:?}");
+                assert!(lock.is_ok(), "{expires_after:?} of {wait:?}: {lock:?} after {took:?}");
                 assert!(took <= wait, "{took:?}");
             });
         }
@@ -264,7 +273,7 @@ fn a_lock_that_lapses_shortly_before_the_end_of_a_bounded_wait_is_won() {
 }
 
 #[test]
-fn nodes_that_are_back_shortly_before_the_end_of_a_bounded_wait_are_asked() {
+fn lock_is_acquired_if_nodes_recover_just_before_the_acquire_timeout() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes.iter().for_each(MemoryBackend::shut_down);
@@ -278,10 +287,10 @@ fn nodes_that_are_back_shortly_before_the_end_of_a_bounded_wait_are_asked() {
     });
 }
 
-/// The expected duration of a round must neither leave too little time for a slow last round, nor end it
-/// late.
+/// A call reserves time for its last attempt, based on how long its earlier attempts took. The call must end
+/// on time if the nodes stop responding, and must reserve enough time if the nodes are slow.
 #[test]
-fn nodes_that_turn_slow_or_silent_during_a_bounded_wait_do_not_lengthen_it() {
+fn acquire_timeout_is_met_when_nodes_are_slow_or_stop_responding() {
     for seed in 0..20 {
         let harness = Harness::seeded(seed, 3);
         harness.run(async {
@@ -292,7 +301,8 @@ fn nodes_that_turn_slow_or_silent_during_a_bounded_wait_do_not_lengthen_it() {
             };
             let request = harness.redlock().lock("x", s(60)).retry_forever().acquire_timeout(s(3));
             let ((error, took), ()) = tokio::join!(harness.timed(request), silence);
-            // The nodes were silent for less than a node timeout, so that what they said before counts.
+            // The nodes have been unresponsive for less than a node timeout, so the error is based on their
+            // earlier refusals.
             assert!(matches!(error, Err(Error::Contended(_))), "{error:?}");
             assert!(took <= s(3), "{took:?}");
         });
@@ -310,7 +320,7 @@ fn nodes_that_turn_slow_or_silent_during_a_bounded_wait_do_not_lengthen_it() {
 }
 
 #[test]
-fn a_retry_count_bounds_the_attempts_of_a_bounded_wait_to_its_end() {
+fn retry_count_limits_attempts_even_with_an_acquire_timeout() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes.iter().for_each(|node| node.set("x", "other", s(60)));
@@ -323,7 +333,7 @@ fn a_retry_count_bounds_the_attempts_of_a_bounded_wait_to_its_end() {
 }
 
 #[test]
-fn a_bounded_wait_lasts_for_all_of_its_time_unless_the_call_counts_its_attempts() {
+fn acquire_timeout_retries_until_the_deadline_unless_the_call_sets_retry_count() {
     let harness = Harness::new(3);
     harness.run(async {
         let once = harness.builder().retry_count(0).build().unwrap();
@@ -339,7 +349,7 @@ fn a_bounded_wait_lasts_for_all_of_its_time_unless_the_call_counts_its_attempts(
 }
 
 #[test]
-fn a_bounded_wait_is_not_overrun_by_the_clean_up() {
+fn cleanup_of_a_failed_attempt_does_not_overrun_the_acquire_timeout() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[1].set("x", "other", s(60));
@@ -360,7 +370,7 @@ fn a_bounded_wait_is_not_overrun_by_the_clean_up() {
 }
 
 #[test]
-fn a_wait_of_nothing_is_a_single_attempt() {
+fn zero_acquire_timeout_makes_a_single_attempt() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(20)));
@@ -374,7 +384,7 @@ fn a_wait_of_nothing_is_a_single_attempt() {
 }
 
 #[test]
-fn a_bounded_wait_that_is_over_distinguishes_contention_from_silence() {
+fn timed_out_call_reports_contention_even_with_a_node_down() {
     for slow in 1..3 {
         let harness = Harness::new(3);
         harness.run(async {
@@ -391,7 +401,7 @@ fn a_bounded_wait_that_is_over_distinguishes_contention_from_silence() {
 }
 
 #[test]
-fn a_round_that_others_follow_does_not_wait_for_the_reason_of_a_silent_node() {
+fn only_the_last_attempt_waits_for_a_node_that_cannot_change_the_outcome() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[0].shut_down();
@@ -400,13 +410,13 @@ fn a_round_that_others_follow_does_not_wait_for_the_reason_of_a_silent_node() {
         let request =
             harness.redlock().lock("x", s(10)).retry_count(1).retry_delay(ms(70)).retry_jitter(ms(0));
         let (error, took) = harness.timed(request).await;
-        assert_eq!(answers(&error.unwrap_err()), "xxx");
-        assert_eq!(took, ms(70) + ms(500), "only the last one waits, for its node timeout");
+        assert_eq!(outcome_codes(&error.unwrap_err()), "xxx");
+        assert_eq!(took, ms(70) + ms(500), "expected one retry delay and one node timeout");
     });
 }
 
 #[test]
-fn a_certain_result_is_returned_without_waiting_for_a_silent_node() {
+fn decided_outcome_is_returned_without_waiting_for_an_unresponsive_node() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
@@ -434,7 +444,7 @@ fn a_certain_result_is_returned_without_waiting_for_a_silent_node() {
 }
 
 #[test]
-fn a_call_that_waits_for_longer_than_the_managers_delays_goes_on_with_the_last_one() {
+fn call_that_outlasts_the_managers_retry_delays_repeats_the_last_delay() {
     let harness = Harness::new(3);
     harness.run(async {
         let _held = harness.redlock().lock("x", s(600)).await.unwrap();
@@ -447,14 +457,16 @@ fn a_call_that_waits_for_longer_than_the_managers_delays_goes_on_with_the_last_o
         assert!(refused.is_err() && took > s(19), "{took:?}");
         assert!(harness.cancel_after(s(60), lock().retry_forever()).await.is_none());
         let own = lock().retry_forever().retry_delays(|| [ms(30)]);
-        assert_eq!(harness.timed(own).await.1, ms(30), "delays of the call itself end");
+        assert_eq!(harness.timed(own).await.1, ms(30), "a call's own delays should not repeat");
     });
 }
 
-/// A busy machine does this, too: the last attempt has little time, and gets no answers within it.
+/// The last attempt has little time, so it may get no replies, for example on a busy machine. The call then
+/// reports the holder that earlier attempts found, unless the nodes were unresponsive for a full node
+/// timeout.
 #[test]
-fn a_last_attempt_that_was_cut_short_does_not_hide_the_holder() {
-    for (stop_after, seen) in [(940, "contended"), (300, "no quorum")] {
+fn last_attempt_cut_short_by_the_deadline_still_reports_contention() {
+    for (stop_after, expected) in [(940, "contended"), (300, "no quorum")] {
         let harness = Harness::new(3);
         harness.run(async {
             let holder = harness.redlock().lock("x", s(60)).await.unwrap();
@@ -466,32 +478,34 @@ fn a_last_attempt_that_was_cut_short_does_not_hide_the_holder() {
             let (error, ()) = tokio::join!(call, stopped);
             let error = error.unwrap_err();
             let why = if matches!(error, Error::Contended(_)) { "contended" } else { "no quorum" };
-            assert_eq!(why, seen, "the nodes stop after {stop_after} ms: {error}");
+            assert_eq!(why, expected, "the nodes stop after {stop_after} ms: {error}");
             holder.forget();
         });
     }
 }
 
-/// One node is down, and the others refuse every request, one a little later than the other.
+/// The two working nodes reject every request. One of them replies slightly later, so the call must wait for
+/// that reply to learn that retrying is pointless.
 #[test]
-fn a_call_that_waits_for_ever_ends_when_a_majority_rejects_it_beside_a_node_that_is_down() {
+fn retry_forever_stops_when_a_majority_rejects_and_one_node_is_down() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[0].shut_down();
         harness.nodes[1..].iter().for_each(|node| node.fail_next(usize::MAX, BackendErrorKind::Rejected));
         harness.nodes[2].delay_replies(ms(5));
         let call = harness.redlock().lock("x", s(10)).retry_forever().into_future();
-        let error = harness.cancel_after(s(60), call).await.expect("it ends").unwrap_err();
+        let error = harness.cancel_after(s(60), call).await.expect("the call should give up").unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{error}");
     });
 }
 
-/// Of a call with the default retries, as the manual has it.
+/// Checks the worst-case durations that `docs/options.md` gives for the default retry settings.
 #[test]
-fn a_call_lasts_for_five_node_timeouts_and_its_delays_at_most() {
+fn default_call_takes_at_most_five_node_timeouts_plus_retry_delays() {
     for (ttl, node_timeout, at_most) in [(10, 500, 3_400), (30, 1_500, 8_400), (60, 2_000, 10_900)] {
         let mut longest = ms(0);
-        // Silent nodes, and a holder that nodes report as late as they may.
+        // In each case, `silent` nodes never reply, and `late` nodes refuse the lock just before the node
+        // timeout.
         for (silent, late) in [(3, 0), (2, 0), (1, 2), (0, 3)] {
             for seed in 0..50 {
                 let harness = Harness::seeded(seed, 3);
@@ -512,25 +526,25 @@ fn a_call_lasts_for_five_node_timeouts_and_its_delays_at_most() {
 }
 
 #[test]
-fn a_manager_bounds_all_of_its_calls() {
+fn managers_acquire_timeout_is_the_default_for_all_its_calls() {
     let harness = Harness::new(3);
     harness.run(async {
         let held = harness.redlock().lock("x", s(600)).await.unwrap();
         let bounded = || harness.builder().acquire_timeout(s(2));
-        let (redlock, few) = (bounded().build().unwrap(), bounded().retry_count(1).build().unwrap());
+        let (redlock, one_retry) = (bounded().build().unwrap(), bounded().retry_count(1).build().unwrap());
         for (call, expected) in [
             (redlock.lock("x", s(30)), s(2)),
             (redlock.lock("x", s(30)).retry_forever(), s(2)),
             (redlock.lock_any(["x"], s(30)), s(2)),
-            // A call may have another bound, and fewer attempts.
+            // A call can override the manager's timeout, and a retry count can end the call earlier.
             (redlock.lock("x", s(30)).acquire_timeout(s(5)), s(5)),
             (redlock.try_lock("x", s(30)), s(0)),
-            (few.lock("x", s(30)).retry_jitter(ms(0)), ms(200)),
-            (few.lock("x", s(30)).acquire_timeout(s(5)), s(5)),
+            (one_retry.lock("x", s(30)).retry_jitter(ms(0)), ms(200)),
+            (one_retry.lock("x", s(30)).acquire_timeout(s(5)), s(5)),
         ] {
             let (lock, took) = harness.timed(call).await;
             lock.unwrap_err();
-            assert!(took <= expected && took + ms(100) >= expected, "{took:?} in place of {expected:?}");
+            assert!(took <= expected && took + ms(100) >= expected, "{took:?} instead of {expected:?}");
         }
         held.unlock().await.unwrap();
     });

@@ -1,4 +1,8 @@
-//! Waiting for a lock of another process, which the nodes report to be free.
+//! Tests release notifications, which let a waiter retry as soon as another process's lock is free.
+//!
+//! A waiter watches the lock's keys on the nodes, and a notification ends its retry delay early. Many tests
+//! set a very long retry delay, so that only a notification can explain a prompt acquire. Others make the
+//! notifications unreliable, and check that the waiter falls back to polling at a bounded rate.
 
 use std::{
     future::IntoFuture as _,
@@ -14,22 +18,23 @@ use redlock_core::{
     Redlock, RedlockBuilder, Release, ReleaseReply, Runtime as _, Watch, async_trait,
 };
 use redlock_tests::{
-    harness::{Harness, Plain, attempts, ms, s},
+    harness::{Harness, MinimalBackend, attempts, ms, s},
     sim_runtime::SimRuntime,
 };
 
 use crate::sim::queue::task;
 
 const TTL: Duration = Duration::from_secs(60);
-/// Longer than any test takes: who gets the lock before has been woken.
+/// A retry delay that is longer than any test. A waiter that acquires the lock sooner must have been
+/// notified.
 const NEVER: Duration = Duration::from_secs(24 * 3600);
 
-/// A manager of another process, which waits for a report and no delay.
+/// Returns a lock manager whose retry delay is so long that only a release notification makes it retry.
 fn waiter(harness: &Harness) -> Redlock {
     harness.builder().retry_delay(NEVER).retry_jitter(s(0)).retry_count(1).build().unwrap()
 }
 
-/// Lets a node's requests and replies take their time.
+/// Delays every request and every reply on all nodes by `one_way`.
 fn slow_down(harness: &Harness, one_way: Duration) {
     for node in &harness.nodes {
         node.delay_requests(one_way);
@@ -38,7 +43,7 @@ fn slow_down(harness: &Harness, one_way: Duration) {
 }
 
 #[test]
-fn a_waiter_is_woken_by_the_release_of_another_process_and_uses_up_no_retry() {
+fn release_by_another_process_wakes_a_waiter_before_its_retry_delay() {
     for nodes in [1, 3, 5] {
         let harness = Harness::new(nodes);
         let (holder, waiter) = (harness.redlock(), waiter(&harness));
@@ -54,16 +59,17 @@ fn a_waiter_is_woken_by_the_release_of_another_process_and_uses_up_no_retry() {
                 let lock = lock.unwrap();
                 assert_eq!(lock.attempts(), 2);
                 lock.unlock().await.unwrap();
-                // Who comes back at once looks before it tries.
+                // A manager that locks again right after its own release may back off first. Sleep, so that
+                // no backoff affects the next iteration.
                 harness.sleep(1_000).await;
             }
         });
-        harness.assert_at_rest();
+        harness.assert_idle();
     }
 }
 
 #[test]
-fn a_waiter_is_woken_by_an_expiry_and_by_anybodys_deletion() {
+fn waiter_is_woken_when_the_keys_expire_or_are_deleted() {
     let harness = Harness::new(3);
     let (holder, waiter) = (harness.redlock(), waiter(&harness));
     harness.run(async {
@@ -80,14 +86,17 @@ fn a_waiter_is_woken_by_an_expiry_and_by_anybodys_deletion() {
             harness.nodes[2].remove("x");
         };
         let ((lock, took), ()) = tokio::join!(harness.timed(waiter.lock("x", TTL)), flushed);
-        // One that loses waits for a moment of its own before the next.
-        assert!((s(2)..s(2) + ms(2)).contains(&took), "when a quorum is free: {took:?}");
+        // The 2 ms of tolerance allow for a short backoff after the notification.
+        assert!(
+            (s(2)..s(2) + ms(2)).contains(&took),
+            "the waiter should wake once a quorum is free: {took:?}"
+        );
         assert_eq!(lock.unwrap().attempts(), 2);
     });
 }
 
 #[test]
-fn a_wait_for_several_resources_ends_when_all_are_free() {
+fn waiter_for_several_resources_retries_once_all_are_free() {
     let harness = Harness::new(3);
     let (holder, waiter) = (harness.redlock(), waiter(&harness));
     harness.run(async {
@@ -104,14 +113,14 @@ fn a_wait_for_several_resources_ends_when_all_are_free() {
 }
 
 #[test]
-fn a_silent_or_dead_minority_keeps_no_report_back() {
-    for fails in [MemoryBackend::stop, MemoryBackend::shut_down] {
+fn waiter_is_notified_even_if_a_minority_of_nodes_has_failed() {
+    for fail_node in [MemoryBackend::stop, MemoryBackend::shut_down] {
         for node in 0..3 {
             let harness = Harness::new(3);
             let (holder, waiter) = (harness.redlock(), waiter(&harness));
             harness.run(async {
                 let lock = holder.lock("x", TTL).await.unwrap();
-                fails(&harness.nodes[node]);
+                fail_node(&harness.nodes[node]);
                 let released = async {
                     harness.sleep(10_000).await;
                     lock.unlock().await.unwrap();
@@ -124,7 +133,7 @@ fn a_silent_or_dead_minority_keeps_no_report_back() {
 }
 
 #[test]
-fn a_waiter_that_is_dropped_or_gives_up_leaves_no_watch() {
+fn cancelled_or_timed_out_waiter_leaves_no_watch_behind() {
     let harness = Harness::new(3);
     let (holder, waiter) = (harness.redlock(), waiter(&harness));
     harness.run(async {
@@ -136,46 +145,53 @@ fn a_waiter_that_is_dropped_or_gives_up_leaves_no_watch() {
         lock.unlock().await.unwrap();
         harness.sleep(10_000).await;
     });
-    harness.assert_at_rest();
+    harness.assert_idle();
     harness.assert_free("x");
 }
 
-/// A node in memory with reports of its own.
+/// An in-memory node that records its watches, and whose release notifications can be made unreliable.
 #[derive(Clone, Debug)]
-struct Reporting {
+struct NotifyingNode {
     node: MemoryBackend,
     runtime: SimRuntime,
-    reports: Reports,
+    notifications: Notifications,
     watches: Watches,
 }
 
-/// For each watch so far, whether it was eager.
+/// The `eager` flag of every watch so far. An eager watch completes on any change to the keys, without
+/// verifying that they are free.
 type Watches = Arc<Mutex<Vec<bool>>>;
 
-fn reporting(harness: &Harness, reports: Reports, watches: &Watches) -> RedlockBuilder {
+/// Returns a builder whose nodes behave as `notifications` says, and record their watches in `watches`.
+fn notifying_builder(harness: &Harness, notifications: Notifications, watches: &Watches) -> RedlockBuilder {
     let runtime = &harness.runtime;
-    harness.builder_over(|node| Reporting {
+    harness.builder_over(|node| NotifyingNode {
         node,
         runtime: runtime.clone(),
-        reports,
+        notifications,
         watches: watches.clone(),
     })
 }
 
+/// The ways in which a `NotifyingNode` can respond to a watch.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Reports {
-    True,
+enum Notifications {
+    /// The watch works normally.
+    Accurate,
+    /// The watch never completes.
     Lost,
+    /// The watch fails at once.
     Rejected,
-    /// Although nothing has changed.
-    AtOnce,
-    /// Until the server closes the connection, as it does when one is idle for 10 s.
+    /// The watch completes at once, although the keys have not changed.
+    Spurious,
+    /// The watch works, but fails after 10 s, like on a server that closes idle connections.
     WhileConnected,
+    /// The watch panics.
     Panics,
 }
 
 #[async_trait]
-impl LockBackend for Reporting {
+impl LockBackend for NotifyingNode {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
         self.node.acquire(request).await
     }
@@ -190,12 +206,12 @@ impl LockBackend for Reporting {
 
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
         self.watches.lock().unwrap().push(request.eager);
-        match self.reports {
-            Reports::True => self.node.watch(request).await,
-            Reports::Lost => std::future::pending().await,
-            Reports::Rejected => Err(BackendError::new(BackendErrorKind::Rejected, "no watches")),
-            Reports::AtOnce => Ok(()),
-            Reports::WhileConnected => {
+        match self.notifications {
+            Notifications::Accurate => self.node.watch(request).await,
+            Notifications::Lost => std::future::pending().await,
+            Notifications::Rejected => Err(BackendError::new(BackendErrorKind::Rejected, "no watches")),
+            Notifications::Spurious => Ok(()),
+            Notifications::WhileConnected => {
                 tokio::select! {
                     () = self.runtime.sleep(s(10)) => {
                         Err(BackendError::new(BackendErrorKind::Indeterminate, "closed"))
@@ -203,18 +219,18 @@ impl LockBackend for Reporting {
                     watched = self.node.watch(request) => watched,
                 }
             }
-            Reports::Panics => panic!("on purpose"),
+            Notifications::Panics => panic!("on purpose"),
         }
     }
 }
 
-/// With such reports: how long a waiter took for a lock that was held for 1 s more, its attempts, and how
-/// often a node was asked to watch.
-fn with_reports(reports: Reports) -> (Duration, u32, usize) {
+/// Lets a waiter acquire a lock that another manager releases after 1 s. Returns how long the waiter took,
+/// how many attempts it made, and how many watches the nodes received in total.
+fn measure_wait(notifications: Notifications) -> (Duration, u32, usize) {
     let harness = Harness::new(3);
     slow_down(&harness, ms(1));
     let (holder, watches) = (harness.redlock(), Watches::default());
-    let waiter = reporting(&harness, reports, &watches).build().unwrap();
+    let waiter = notifying_builder(&harness, notifications, &watches).build().unwrap();
     let (took, attempts) = harness.run(async {
         let lock = holder.lock("x", TTL).await.unwrap();
         let released = async {
@@ -227,11 +243,14 @@ fn with_reports(reports: Reports) -> (Duration, u32, usize) {
     (took, attempts, watches.lock().unwrap().len())
 }
 
+/// The first extension looks like a release, and costs the waiter an attempt. The waiter then watches eagerly
+/// for only a short time, in case a real release follows. After that, its watch verifies that the keys are
+/// free.
 #[test]
-fn after_a_report_that_was_wrong_those_that_follow_soon_are_believed_and_later_ones_verified() {
+fn notifications_are_verified_after_a_false_alarm() {
     let harness = Harness::seeded(1, 1);
     let eager = Watches::default();
-    let waiter = reporting(&harness, Reports::True, &eager).build().unwrap();
+    let waiter = notifying_builder(&harness, Notifications::Accurate, &eager).build().unwrap();
     let holder = harness.redlock();
     harness.run(async {
         let mut held = holder.lock("x", TTL).await.unwrap();
@@ -250,7 +269,7 @@ fn after_a_report_that_was_wrong_those_that_follow_soon_are_believed_and_later_o
             assert_eq!(seen().await, [true, true]);
             harness.sleep(100).await;
             held.extend(TTL).await.unwrap();
-            assert_eq!(seen().await, [true, true, false], "it is verified");
+            assert_eq!(seen().await, [true, true, false], "the third watch should verify the keys");
             held.unlock().await.unwrap();
         };
         tokio::join!(waiting, extended);
@@ -258,21 +277,24 @@ fn after_a_report_that_was_wrong_those_that_follow_soon_are_believed_and_later_o
 }
 
 #[test]
-fn without_reports_the_delay_serves() {
-    // Where a report is expected, the delay has grown.
-    for (reports, most) in [(Reports::Lost, 2_200), (Reports::Rejected, 1_320), (Reports::Panics, 1_320)] {
-        let (took, attempts, watches) = with_reports(reports);
-        assert!(took < ms(most), "{reports:?}: {took:?}");
-        assert!(attempts <= 8, "{reports:?}: {attempts}");
-        assert!(watches <= 3 * 8, "{reports:?}: {watches}");
+fn waiter_falls_back_to_retry_delays_without_notifications() {
+    // Lost notifications take longest, because the waiter lengthens its retry delay while it believes that
+    // the nodes will notify it.
+    for (notifications, max_ms) in
+        [(Notifications::Lost, 2_200), (Notifications::Rejected, 1_320), (Notifications::Panics, 1_320)]
+    {
+        let (took, attempts, watches) = measure_wait(notifications);
+        assert!(took < ms(max_ms), "{notifications:?}: {took:?}");
+        assert!(attempts <= 8, "{notifications:?}: {attempts}");
+        assert!(watches <= 3 * 8, "{notifications:?}: {watches}");
     }
 }
 
 #[test]
-fn a_release_is_reported_although_servers_close_idle_connections() {
+fn waiter_is_notified_even_if_servers_close_idle_connections() {
     let harness = Harness::new(3);
     let holder = harness.redlock();
-    let builder = reporting(&harness, Reports::WhileConnected, &Watches::default());
+    let builder = notifying_builder(&harness, Notifications::WhileConnected, &Watches::default());
     let waiter = builder.retry_delay(NEVER).retry_jitter(s(0)).retry_count(1).build().unwrap();
     harness.run(async {
         let lock = holder.lock("x", TTL).await.unwrap();
@@ -285,9 +307,10 @@ fn a_release_is_reported_although_servers_close_idle_connections() {
     });
 }
 
-/// Others keep a lock, or all permits, alive. Each extension would wake who waits.
+/// Another manager keeps all permits of a semaphore alive. Every extension changes a watched key, so it could
+/// wake the waiter. The test compares the number of requests with and without a waiter.
 #[test]
-fn a_waiter_does_not_ask_at_each_extension_of_others() {
+fn waiter_does_not_retry_at_every_extension_by_a_holder() {
     for permits in [1, 20] {
         let requests = [false, true].map(|waits| {
             let harness = Harness::new(3);
@@ -311,20 +334,20 @@ fn a_waiter_does_not_ask_at_each_extension_of_others() {
                 harness.requests()[0] - before
             })
         });
-        let more = requests[1].saturating_sub(requests[0]);
-        assert!(more < 60, "{permits} permits: {more} requests to each node in 20 s");
+        let extra = requests[1].saturating_sub(requests[0]);
+        assert!(extra < 60, "{permits} permits: {extra} requests to each node in 20 s");
     }
 }
 
 #[test]
-fn reports_that_are_wrong_again_and_again_cost_a_bounded_number_of_rounds() {
-    let (took, attempts, _) = with_reports(Reports::AtOnce);
+fn spurious_notifications_cause_a_bounded_number_of_attempts() {
+    let (took, attempts, _) = measure_wait(Notifications::Spurious);
     assert!(took < ms(1_320), "{took:?}");
     assert!(attempts < 60, "{attempts} in a second");
 }
 
-/// How many rounds `clients` of one resource need for each success, and in what time, on average, they pass
-/// it on. Each is a process of its own.
+/// Runs `clients` separate lock managers that compete for one resource. Returns the average number of
+/// attempts per acquired lock, and the average time from one acquire to the next.
 fn contention(seed: u64, clients: usize, hold: Duration, one_way: Duration) -> (f64, Duration) {
     let harness = Harness::seeded(seed, 3);
     slow_down(&harness, one_way);
@@ -338,12 +361,12 @@ fn contention(seed: u64, clients: usize, hold: Duration, one_way: Duration) -> (
                 let mut rounds = 0;
                 for _ in 0..TURNS {
                     let lock = redlock.lock("x", TTL).retry_forever().await.unwrap();
-                    assert_eq!(held.fetch_add(1, Ordering::Relaxed), 0, "two have it");
+                    assert_eq!(held.fetch_add(1, Ordering::Relaxed), 0, "two clients hold the lock at once");
                     harness.runtime.sleep(hold).await;
                     held.fetch_sub(1, Ordering::Relaxed);
                     rounds += lock.attempts();
                     lock.unlock().await.unwrap();
-                    // Others are faster than who comes back.
+                    // Pause before locking again, so that the waiting clients get ahead of this client.
                     harness.runtime.sleep(PAUSE).await;
                 }
                 rounds
@@ -357,24 +380,26 @@ fn contention(seed: u64, clients: usize, hold: Duration, one_way: Duration) -> (
     (f64::from(rounds) / f64::from(turns), took / turns)
 }
 
+/// The number of times that each client in `contention` acquires the lock.
 const TURNS: u32 = 20;
+/// The time that a client in `contention` waits between an unlock and its next call.
 const PAUSE: Duration = Duration::from_millis(3);
 
 #[test]
-fn many_clients_of_one_resource_neither_stampede_nor_sleep() {
+fn contending_clients_need_few_attempts_and_hand_off_quickly() {
     for (seed, clients, one_way) in [(0, 2, 100), (1, 4, 100), (2, 16, 100), (3, 16, 1_000)] {
         let one_way = Duration::from_micros(one_way);
-        let (rounds, each) = contention(seed, clients, ms(1), one_way);
+        let (rounds, per_turn) = contention(seed, clients, ms(1), one_way);
         assert!(rounds < 4.0, "{clients} clients, {one_way:?}: {rounds} rounds for each success");
         assert!(
-            each < ms(1) + PAUSE / clients as u32 + 8 * one_way,
-            "{clients} clients, {one_way:?}: {each:?}"
+            per_turn < ms(1) + PAUSE / clients as u32 + 8 * one_way,
+            "{clients} clients, {one_way:?}: {per_turn:?}"
         );
     }
 }
 
 #[test]
-fn a_lock_that_needs_all_nodes_is_tried_for_when_all_are_free() {
+fn fenced_lock_that_needs_all_nodes_waits_without_busy_looping() {
     for fenced in [false, true] {
         let harness = Harness::new(3);
         harness.run(async {
@@ -386,7 +411,8 @@ fn a_lock_that_needs_all_nodes_is_tried_for_when_all_are_free() {
             let (lock, took) = harness.timed(request).await;
             let attempts = lock.unwrap().attempts();
             if fenced {
-                // It tries five times a second, and when the node reports that the key has expired.
+                // The call retries about five times a second, and once more when node 0 notifies it that the
+                // leftover key has expired.
                 assert!(took >= s(30) && attempts < 200, "{attempts} attempts in {took:?}");
             } else {
                 assert_eq!((attempts, took), (1, ms(1)));
@@ -395,7 +421,8 @@ fn a_lock_that_needs_all_nodes_is_tried_for_when_all_are_free() {
     }
 }
 
-/// How many attempts a call makes in a minute, while somebody else has the lock.
+/// Runs `request` for a minute while another client holds the lock, and returns how many requests node 0
+/// received in that time.
 fn attempts_in_a_minute(harness: &Harness, request: LockRequest) -> u64 {
     harness.run(async {
         let before = harness.requests()[0];
@@ -404,21 +431,22 @@ fn attempts_in_a_minute(harness: &Harness, request: LockRequest) -> u64 {
     })
 }
 
+/// The delay does not grow if the caller has set it, or if the backend cannot send notifications.
 #[test]
-fn while_nodes_report_releases_a_patient_call_asks_less_and_less_unless_a_delay_was_set() {
+fn default_retry_delay_grows_while_notifications_are_available() {
     let harness = Harness::new(3);
     let _held = harness.run(async { harness.redlock().lock("x", s(600)).await.unwrap() });
-    let (redlock, deaf) = (harness.redlock(), harness.redlock_over(Plain));
+    let (redlock, unnotified) = (harness.redlock(), harness.redlock_over(MinimalBackend));
     let patient = |redlock: &Redlock| redlock.lock("x", s(10)).retry_forever();
     let attempts = |request| attempts_in_a_minute(&harness, request);
     assert!((15..30).contains(&attempts(patient(&redlock))));
     assert!((15..30).contains(&attempts(redlock.lock("x", s(10)).acquire_timeout(s(100)))));
-    assert!(attempts(patient(&redlock).retry_delay(ms(200))) > 250, "it was set");
-    assert!(attempts(patient(&deaf)) > 250, "nobody reports");
+    assert!(attempts(patient(&redlock).retry_delay(ms(200))) > 250, "an explicit delay should not grow");
+    assert!(attempts(patient(&unnotified)) > 250, "the delay should not grow without notifications");
 }
 
 #[test]
-fn a_patient_call_whose_nodes_stop_to_report_soon_asks_again() {
+fn grown_retry_delay_is_reset_when_notifications_fail() {
     let harness = Harness::new(3);
     harness.run(async {
         let (redlock, other) = (harness.redlock(), harness.redlock());

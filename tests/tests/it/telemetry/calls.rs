@@ -1,4 +1,6 @@
-//! What is reported for each call: its span, its outcome, and the events at the default log level.
+//! Tests the spans and log events that lock, extend and unlock calls produce. Each test runs calls against
+//! in-memory nodes on simulated time, and records their `tracing` output with a `Capture`. The test then
+//! checks the fields of the spans, and which events a service would log at the default level, info.
 
 use redlock_core::{BackendErrorKind, Error, Lease, Runtime, ServerRole, UnlockOutcome};
 use redlock_tests::harness::{Harness, ms, s};
@@ -7,23 +9,24 @@ use tracing::Level;
 
 use crate::{
     sim::{
-        notes::{Noteless, Way},
-        restart_guard::Playing,
+        notes::{NoteFailure, Noteless},
+        restart_guard::WithRole,
     },
     telemetry::capture::Capture,
 };
 
+/// `votes` lists the vote counts of the last attempt as `yes/no/failed/rejected/pending`.
 #[rstest]
 #[case::granted("granted", "1", "3/0/0/0/0", &[])]
 #[case::granted_at_last("granted", "2", "3/0/0/0/0", &[])]
 #[case::contended("contended", "4", "0/3/0/0/0", &[])]
 #[case::no_quorum("no_quorum", "4", "1/0/2/0/0", &["WARN node unhealthy", "WARN node unhealthy"])]
 #[case::rejected("rejected", "1", "1/0/0/2/0", &["WARN node unhealthy", "WARN node unhealthy"])]
-fn a_lock_is_one_span_with_its_outcome_attempts_and_votes(
+fn lock_call_has_one_span_with_outcome_attempts_and_votes(
     #[case] outcome: &str,
     #[case] attempts: &str,
     #[case] votes: &str,
-    #[case] loud: &[&str],
+    #[case] logged: &[&str],
 ) {
     let harness = Harness::new(3);
     let (result, capture) = Capture::of(&harness, async {
@@ -43,31 +46,31 @@ fn a_lock_is_one_span_with_its_outcome_attempts_and_votes(
     let span = &spans[0];
     assert_eq!((span.text.as_str(), span.level, span.get("resources")), ("lock", Level::INFO, "2"));
     assert_eq!((span.get("outcome"), span.get("attempts")), (outcome, attempts));
-    assert_eq!(capture.named("round").len().to_string(), attempts);
+    assert_eq!(capture.events_named("round").len().to_string(), attempts);
     assert_eq!(span.votes(), votes);
-    assert_eq!(capture.named("begin")[0].get("names"), r#""x", "y""#);
+    assert_eq!(capture.events_named("begin")[0].get("names"), r#""x", "y""#);
     let holder = result.as_ref().map_or("", |lock| &lock.token().as_str()[..8]);
     assert_eq!(span.get("holder"), holder);
-    assert_eq!(capture.loud(), loud, "contention is no error, and a dead node is reported once");
+    assert_eq!(capture.info_log(), logged, "only failing nodes should be logged, once each");
 }
 
 #[test]
-fn a_lock_reports_its_fencing_token() {
+fn fencing_token_appears_in_the_span_and_done_event() {
     let harness = Harness::new(3);
     let (lock, capture) =
         Capture::of(&harness, async { harness.redlock().lock("x", s(10)).fenced().await.unwrap() });
     let fence = lock.fence().unwrap().to_string();
     assert_eq!(capture.last_span().get("fence"), fence);
-    assert_eq!(capture.named("done")[0].get("fence"), fence);
+    assert_eq!(capture.events_named("done")[0].get("fence"), fence);
 }
 
 #[rstest]
-fn the_label_of_a_manager_is_in_its_spans_and_in_what_a_service_logs(#[values("reports", "")] label: &str) {
+fn manager_label_appears_in_spans_and_info_and_warn_events(#[values("reports", "")] label: &str) {
     let harness = Harness::new(4);
     let (_, capture) = Capture::of(&harness, async {
-        // With a node that leads to the server of another.
-        let other_way = harness.nodes[0].clone().with_name("other way");
-        let redlock = harness.builder().node(other_way).label(label).build().unwrap();
+        // Add a second node for the first server, so that the manager also warns about a duplicate.
+        let duplicate = harness.nodes[0].clone().with_name("other way");
+        let redlock = harness.builder().node(duplicate).label(label).build().unwrap();
         let mut lock = redlock.lock("x", s(10)).await.unwrap();
         harness.nodes[2].shut_down();
         lock.extend(s(10)).await.unwrap();
@@ -77,32 +80,32 @@ fn the_label_of_a_manager_is_in_its_spans_and_in_what_a_service_logs(#[values("r
     });
     let expected =
         ["WARN node has no vote of its own", "WARN node unhealthy", "INFO node recovered", "WARN lock lost"];
-    assert_eq!(capture.loud(), expected);
-    let loud: Vec<_> = capture.entries().into_iter().filter(|entry| entry.level <= Level::INFO).collect();
-    for entry in loud.iter().chain(&capture.spans()) {
+    assert_eq!(capture.info_log(), expected);
+    let logged: Vec<_> = capture.events().into_iter().filter(|entry| entry.level <= Level::INFO).collect();
+    for entry in logged.iter().chain(&capture.spans()) {
         let manager = entry.fields.get("manager").map(String::as_str);
         assert_eq!(manager, (!label.is_empty()).then_some(label), "{entry:?}");
     }
 }
 
 #[test]
-fn a_note_that_a_node_does_not_take_is_reported_for_whoever_looks_for_it() {
+fn failure_to_store_a_note_is_logged_at_debug_level() {
     let harness = Harness::new(1);
     let ((), capture) = Capture::of(&harness, async {
-        let redlock = harness.redlock_over(|node| Noteless(node, Way::Fails));
+        let redlock = harness.redlock_over(|node| Noteless(node, NoteFailure::Fails));
         let lock = redlock.lock("x", s(10)).note("nightly report").await.unwrap();
         lock.unlock().await.unwrap();
     });
-    assert_eq!(capture.loud(), [] as [&str; 0]);
-    let reported = capture.named("note not stored");
-    assert_eq!(reported.len(), 2, "and one for its removal");
+    assert_eq!(capture.info_log(), [] as [&str; 0]);
+    let reported = capture.events_named("note not stored");
+    assert_eq!(reported.len(), 2, "both storing and removing the note should fail");
     assert_eq!((reported[0].level, reported[0].get("node")), (Level::DEBUG, "0"));
     assert_eq!(reported[0].get("error"), "indeterminate: no notes today");
-    assert!(!format!("{:?}", capture.entries()).contains("nightly"), "no log has a note");
+    assert!(!format!("{:?}", capture.events()).contains("nightly"), "the note's text must not be logged");
 }
 
 #[test]
-fn a_node_that_leads_to_the_server_of_another_is_reported_once() {
+fn duplicate_node_for_the_same_server_is_logged_once() {
     let harness = Harness::new(2);
     let (_, capture) = Capture::of(&harness, async {
         let redlock =
@@ -111,17 +114,17 @@ fn a_node_that_leads_to_the_server_of_another_is_reported_once() {
             let mut lock = redlock.lock("x", s(10)).await.unwrap();
             lock.extend(s(10)).await.unwrap();
             lock.unlock().await.unwrap();
-            // So that a reply after the quorum has arrived.
+            // A call returns as soon as it has a quorum, so wait for the remaining node's reply.
             harness.sleep(1_000).await;
         }
     });
-    assert_eq!(capture.loud(), ["WARN node has no vote of its own"]);
-    let reported = &capture.named("node has no vote of its own")[0];
+    assert_eq!(capture.info_log(), ["WARN node has no vote of its own"]);
+    let reported = &capture.events_named("node has no vote of its own")[0];
     assert_eq!((reported.get("node"), reported.get("same_server_as")), ("other way", "node 0"));
 }
 
 #[test]
-fn a_node_within_its_guard_is_reported_once_and_again_when_it_votes() {
+fn restart_guard_logs_when_a_node_loses_and_regains_its_vote() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         let redlock = harness.builder().max_ttl(s(30)).build().unwrap();
@@ -131,39 +134,39 @@ fn a_node_within_its_guard_is_reported_once_and_again_when_it_votes() {
             harness.sleep(1_000).await;
         }
     });
-    assert_eq!(capture.loud(), ["WARN node has no vote", "INFO node votes again"]);
-    let reported = &capture.named("node has no vote")[0];
+    assert_eq!(capture.info_log(), ["WARN node has no vote", "INFO node votes again"]);
+    let reported = &capture.events_named("node has no vote")[0];
     assert_eq!(reported.get("node"), "node 1");
     assert!(reported.get("error").contains("may have lost earlier locks"), "{reported:?}");
 }
 
 #[test]
-fn a_server_that_endangers_locks_is_reported_once() {
+fn replica_warning_is_logged_once_per_server() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
-        let playing = |node| Playing { node, role: Some(ServerRole::Replica) };
-        let redlock = harness.redlock_over(playing);
+        let as_replica = |node| WithRole { node, role: Some(ServerRole::Replica) };
+        let redlock = harness.redlock_over(as_replica);
         for _ in 0..3 {
             redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap();
             harness.sleep(1_000).await;
         }
     });
-    assert_eq!(capture.loud(), ["WARN server endangers locks"; 3]);
-    let reported = &capture.named("server endangers locks")[0];
+    assert_eq!(capture.info_log(), ["WARN server endangers locks"; 3]);
+    let reported = &capture.events_named("server endangers locks")[0];
     assert_eq!(reported.get("risk"), "the server is a replica; use an independent primary instead");
 }
 
 #[test]
-fn an_invalid_call_is_reported_too() {
+fn invalid_request_has_a_span_with_outcome_invalid() {
     let harness = Harness::new(3);
     let (result, capture) = Capture::of(&harness, async { harness.redlock().lock("", s(10)).await });
     assert!(matches!(result, Err(Error::InvalidRequest(_))));
     assert_eq!(capture.last_span().get("outcome"), "invalid");
-    assert_eq!(capture.named("reply").len(), 0);
+    assert_eq!(capture.events_named("reply").len(), 0);
 }
 
 #[test]
-fn a_dropped_call_is_cancelled_and_its_time_is_reported() {
+fn dropped_call_is_reported_as_cancelled_with_its_duration() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(200)));
@@ -175,15 +178,19 @@ fn a_dropped_call_is_cancelled_and_its_time_is_reported() {
     let spans = capture.spans();
     assert_eq!(spans.len(), 1, "a request that is never polled has no span: {spans:?}");
     assert_eq!((spans[0].get("outcome"), spans[0].get("elapsed_ms")), ("cancelled", "120"));
-    assert_eq!(capture.named("round")[0].get("outcome"), "cancelled");
-    assert_eq!(spans[0].votes(), "0/0/0/0/3", "nobody had answered yet");
-    assert_eq!(capture.named("reply").len(), 6, "acquires and their releases are answered all the same");
-    assert_eq!(capture.loud(), [""; 0]);
+    assert_eq!(capture.events_named("round")[0].get("outcome"), "cancelled");
+    assert_eq!(spans[0].votes(), "0/0/0/0/3", "no node should have replied before the call was dropped");
+    assert_eq!(
+        capture.events_named("reply").len(),
+        6,
+        "each node should still reply to an acquire and a release"
+    );
+    assert_eq!(capture.info_log(), [""; 0]);
     harness.assert_free("x");
 }
 
 #[test]
-fn an_extension_reports_whether_it_was_confirmed() {
+fn extend_span_reports_extended_no_quorum_or_lost() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
@@ -202,15 +209,15 @@ fn an_extension_reports_whether_it_was_confirmed() {
     assert!(holders.iter().all(|holder| *holder == holders[0] && holder.len() == 8), "{holders:?}");
     assert_eq!(spans[2].votes(), "1/0/2/0/0");
 
-    let lost = capture.named("lock lost");
-    assert_eq!(lost.len(), 1, "once, although it is dropped later");
+    let lost = capture.events_named("lock lost");
+    assert_eq!(lost.len(), 1, "dropping a lost lock should not log the loss again");
     assert_eq!((lost[0].level, lost[0].get("reason")), (Level::WARN, "gone"));
-    assert_eq!((lost[0].get("holder"), lost[0].within.unwrap().0), (holders[0], "extend"));
-    assert_eq!(capture.named("lock dropped: releasing it in the background").len(), 1);
+    assert_eq!((lost[0].get("holder"), lost[0].parent.unwrap().0), (holders[0], "extend"));
+    assert_eq!(capture.events_named("lock dropped: releasing it in the background").len(), 1);
 }
 
 #[test]
-fn an_unlock_reports_whether_the_lock_was_still_held() {
+fn unlock_span_reports_whether_the_lock_was_still_held() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         let redlock = harness.redlock();
@@ -228,12 +235,12 @@ fn an_unlock_reports_whether_the_lock_was_still_held() {
     let unlocks: Vec<_> = capture.spans().into_iter().filter(|span| span.text == "unlock").collect();
     let outcomes: Vec<_> = unlocks.iter().map(|span| span.get("outcome")).collect();
     assert_eq!(outcomes, ["released", "not_held", "not_held", "no_quorum"]);
-    let lost = capture.named("lock lost");
+    let lost = capture.events_named("lock lost");
     assert_eq!(lost.iter().map(|entry| entry.get("reason")).collect::<Vec<_>>(), ["gone", "expired"]);
 }
 
 #[test]
-fn a_lock_that_is_kept_is_reported_as_such_and_not_as_lost() {
+fn lock_kept_by_min_hold_is_not_reported_as_lost() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         let redlock = harness.redlock();
@@ -245,31 +252,31 @@ fn a_lock_that_is_kept_is_reported_as_such_and_not_as_lost() {
     assert_eq!(capture.last_span().get("outcome"), "granted");
     let unlocks: Vec<_> = capture.spans().into_iter().filter(|span| span.text == "unlock").collect();
     assert_eq!(unlocks.iter().map(|span| span.get("outcome")).collect::<Vec<_>>(), ["kept"]);
-    assert_eq!(capture.named("lock dropped: min_hold keeps it until it expires").len(), 1);
-    assert_eq!(capture.named("lock dropped: releasing it in the background").len(), 0);
-    assert_eq!(capture.loud(), [""; 0]);
+    assert_eq!(capture.events_named("lock dropped: min_hold keeps it until it expires").len(), 1);
+    assert_eq!(capture.events_named("lock dropped: releasing it in the background").len(), 0);
+    assert_eq!(capture.info_log(), [""; 0]);
 }
 
 #[test]
-fn a_lock_that_expires_under_its_routine_is_reported_once_at_its_deadline() {
+fn lock_expiring_during_using_is_logged_as_lost_once() {
     let harness = Harness::new(3);
     let (took, capture) = Capture::of(&harness, async {
         let (nodes, runtime) = (harness.nodes.clone(), harness.runtime.clone());
-        let routine = |_: Lease| async move {
+        let critical_section = |_: Lease| async move {
             nodes.iter().for_each(|node| node.shut_down());
             runtime.sleep(s(60)).await;
         };
-        let (result, took) = harness.timed(harness.redlock().using("x", s(10), routine)).await;
+        let (result, took) = harness.timed(harness.redlock().using("x", s(10), critical_section)).await;
         assert!(matches!(result, Err(Error::Lost(_))));
         harness.sleep(20_000).await;
         took
     });
     assert_eq!(took, ms(9_898));
     let expected = ["WARN node unhealthy", "WARN node unhealthy", "WARN node unhealthy", "WARN lock lost"];
-    assert_eq!(capture.loud(), expected);
-    assert_eq!(capture.named("lock lost")[0].get("reason"), "expired");
+    assert_eq!(capture.info_log(), expected);
+    assert_eq!(capture.events_named("lock lost")[0].get("reason"), "expired");
     let failing: Vec<_> = capture
-        .named("node unhealthy")
+        .events_named("node unhealthy")
         .iter()
         .map(|entry| (entry.get("node").to_owned(), entry.get("serving").to_owned()))
         .collect();
@@ -278,7 +285,7 @@ fn a_lock_that_expires_under_its_routine_is_reported_once_at_its_deadline() {
 }
 
 #[test]
-fn a_lock_released_before_its_deadline_is_never_reported_lost() {
+fn lock_given_up_before_it_expires_is_not_logged_as_lost() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         let redlock = harness.redlock();
@@ -295,5 +302,5 @@ fn a_lock_released_before_its_deadline_is_never_reported_lost() {
         redlock.from_parts(&parts).await.unwrap().forget();
         harness.sleep(5_000).await;
     });
-    assert_eq!(capture.loud(), [""; 0]);
+    assert_eq!(capture.info_log(), [""; 0]);
 }

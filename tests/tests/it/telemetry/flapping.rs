@@ -1,4 +1,7 @@
-//! A server that comes and goes: how many connections and requests it gets, and what is logged about it.
+//! Tests that a flapping server (a server that keeps going down and coming back) does not cause a flood of
+//! connections, requests or log lines. Several tasks acquire and release locks on three real servers, each
+//! behind a proxy. The first server's proxy refuses connections every other second. The tests then compare
+//! the load on that server with the load on a healthy server.
 
 use std::{
     thread,
@@ -11,30 +14,32 @@ use tracing::Level;
 
 use crate::telemetry::capture::Capture;
 
-/// What happened while one of three servers refused connections every other second.
+/// The measurements from a run in which one of three servers refused connections every other second.
 #[derive(Debug)]
 struct Flapping {
     seconds: u64,
+    /// The number of locks that the tasks acquired and released.
     locks: u64,
-    /// To the one that flaps, and to another.
+    /// The number of connections to the flapping server and to a healthy server, in that order.
     connections: [usize; 2],
-    /// Commands that they executed.
+    /// The number of commands executed by the flapping server and by a healthy server, in that order.
     commands: [f64; 2],
-    /// At the level info or above.
+    /// The lines that were logged at the level info or above.
     lines: Vec<String>,
 }
 
 impl Flapping {
-    /// Of one process with some tasks, of which none may notice it.
-    fn during(adapter: Adapter, seconds: u64) -> Self {
-        // Nothing is logged about durable ones.
+    /// Runs `TASKS` tasks that share one lock manager for `seconds`, while the first server flaps. Panics if
+    /// any call fails, because the other two servers still form a quorum.
+    fn measure(adapter: Adapter, seconds: u64) -> Self {
+        // Use servers with an append-only file. The client would log a warning about a server without one.
         let servers = [(); 3].map(|()| Server::start_durable());
-        let proxies: Vec<Proxy> = servers.iter().map(Proxy::forgetful).collect();
+        let proxies: Vec<Proxy> = servers.iter().map(Proxy::without_recording).collect();
         let urls: Vec<String> = proxies.iter().map(Proxy::url).collect();
         let capture = Capture::default();
         let end = Instant::now() + Duration::from_secs(seconds);
         let work = async {
-            // The servers write each command to a disk, which others may use.
+            // Use a long timeout, because the servers write each command to a disk that may be busy.
             let redlock = adapter.manager_of(urls).node_timeout(Duration::from_secs(5)).build().unwrap();
             let kept = redlock.lock("kept", TTL).await.unwrap().keep_alive();
             let mut tasks = JoinSet::new();
@@ -46,7 +51,7 @@ impl Flapping {
                         let lock = redlock.lock(format!("resource {task}"), TTL).await.unwrap();
                         lock.unlock().await.unwrap();
                         locks += 1;
-                        tokio::time::sleep(THINK).await;
+                        tokio::time::sleep(PAUSE_BETWEEN_LOCKS).await;
                     }
                     locks
                 });
@@ -64,7 +69,7 @@ impl Flapping {
                     proxies[0].accept();
                 }
             });
-            // One thread, as the subscriber is the thread's.
+            // Use a single-threaded runtime, because `capture` only records events on the current thread.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             capture.during(Level::INFO, || runtime.block_on(work))
         });
@@ -73,47 +78,53 @@ impl Flapping {
             locks,
             connections: [0, 1].map(|node: usize| proxies[node].connections()),
             commands: [0, 1].map(|node: usize| servers[node].info("stats", "total_commands_processed")),
-            lines: capture.loud(),
+            lines: capture.info_log(),
         }
     }
 
+    /// Asserts that the tasks made progress, and that the flapping caused few connections, commands and log
+    /// lines.
     fn check(&self) {
         let Self { seconds, locks, connections, commands, lines } = self;
         assert!(*locks > 20 * seconds, "{self:?}");
-        assert!(connections[0] as u64 >= seconds / 4, "it did not flap: {self:?}");
-        assert!(connections[0] as u64 <= 2 * seconds + 4, "more than two a second: {self:?}");
-        // One for requests and one that watches. A busy machine can keep either waiting, so that another one
-        // takes its place.
-        assert!(connections[1] <= 4, "the others are not concerned: {self:?}");
-        // When a connection ends, each task sends its request again, as a script of up to six commands.
-        let again = (connections[0] * TASKS * 6) as f64;
-        assert!(commands[0] < commands[1] + again, "more requests than to a server that is there: {self:?}");
+        assert!(connections[0] as u64 >= seconds / 4, "the client reconnected too rarely: {self:?}");
+        assert!(connections[0] as u64 <= 2 * seconds + 4, "over two connections a second: {self:?}");
+        // A healthy server needs two connections: one for requests and one for release notifications. On a
+        // busy machine, either connection can stall and be replaced, so allow four.
+        assert!(connections[1] <= 4, "too many connections to a healthy server: {self:?}");
+        // Allow for retries. Whenever a connection closes, each task may resend its request, and the server
+        // counts up to six commands for the request's script.
+        let resent = (connections[0] * TASKS * 6) as f64;
+        assert!(commands[0] < commands[1] + resent, "the flapping server got too many commands: {self:?}");
         assert!(lines.len() as u64 <= 2 * (seconds / 60 + 1), "{self:?}");
         assert!(lines.iter().any(|line| line == "WARN node unhealthy"), "{self:?}");
     }
 }
 
-fn flap_with_both(seconds: u64) -> Vec<Flapping> {
+/// Measures the redis-rs adapter and the fred adapter in parallel, each with its own servers.
+fn measure_both_adapters(seconds: u64) -> Vec<Flapping> {
     let running = [Adapter::RedisRs, Adapter::Fred]
-        .map(|adapter| thread::spawn(move || Flapping::during(adapter, seconds)));
+        .map(|adapter| thread::spawn(move || Flapping::measure(adapter, seconds)));
     running.map(|thread| thread.join().unwrap()).into()
 }
 
 #[test]
-fn a_server_that_flaps_gets_few_connections_and_a_line_or_two() {
-    flap_with_both(6).iter().for_each(Flapping::check);
+fn flapping_server_causes_few_reconnections_and_log_lines() {
+    measure_both_adapters(6).iter().for_each(Flapping::check);
 }
 
 #[test]
 #[ignore = "takes ten minutes"]
 #[allow(clippy::print_stdout)]
-fn ten_minutes_of_a_flapping_server() {
-    for flapping in flap_with_both(600) {
+fn ten_minutes_of_flapping_cause_few_reconnections_and_log_lines() {
+    for flapping in measure_both_adapters(600) {
         println!("{flapping:?}");
         flapping.check();
     }
 }
 
+/// The number of concurrent tasks. Each task locks a different resource, so there is no contention.
 const TASKS: usize = 20;
 const TTL: Duration = Duration::from_secs(10);
-const THINK: Duration = Duration::from_millis(20);
+/// How long a task sleeps between releasing its lock and acquiring it again.
+const PAUSE_BETWEEN_LOCKS: Duration = Duration::from_millis(20);

@@ -1,17 +1,23 @@
-//! Gauges: the locks that are held, and the nodes.
+//! Tests the gauges for the number of held locks, the acquisition time of the oldest lock, and the health of
+//! each node. Each test uses in-memory nodes on simulated time, and scrapes a Prometheus exporter between its
+//! steps. Lock managers with the same label, or with no label, share their gauges, so some tests use several
+//! managers.
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use redlock_core::{BackendErrorKind, Error, Lease, Redlock, Runtime};
 use redlock_tests::harness::{Harness, s};
 use rstest::rstest;
 
-use crate::telemetry::capture::{exported, scrape};
+use crate::telemetry::capture::{scrape, with_prometheus};
 
-/// How many locks are held, and since when the oldest one, in seconds since the start of the run.
+/// Returns the number of locks held by managers without a label, and the time at which the oldest of these
+/// locks was acquired. The time is in seconds since the simulation started, or `None` if no lock is held.
 fn held(harness: &Harness, exporter: &PrometheusHandle) -> (f64, Option<f64>) {
     held_by(harness, exporter, "")
 }
 
+/// Returns the lock count and the oldest acquisition time from the gauges that have `labels`, for example
+/// `{manager="reports"}`.
 fn held_by(harness: &Harness, exporter: &PrometheusHandle, labels: &str) -> (f64, Option<f64>) {
     let samples = scrape(exporter);
     let oldest = samples[&format!("redlock_oldest_lock_timestamp_seconds{labels}")];
@@ -21,7 +27,7 @@ fn held_by(harness: &Harness, exporter: &PrometheusHandle, labels: &str) -> (f64
 }
 
 #[rstest]
-fn a_lock_leaves_the_gauges_however_it_ends(
+fn held_lock_gauges_reset_however_the_lock_ends(
     #[values(
         "unlocked",
         "dropped",
@@ -36,20 +42,20 @@ fn a_lock_leaves_the_gauges_however_it_ends(
     end: &str,
 ) {
     let harness = Harness::new(3);
-    exported(|exporter| {
+    with_prometheus(|exporter| {
         harness.run(async {
             let redlock = harness.redlock();
             assert_eq!(held(&harness, exporter), (0.0, None));
-            // A view of it lives on.
+            // Keep a `Lease` until the end, to check that a remaining lease does not count as a held lock.
             let mut lease = None;
             harness.sleep(5_000).await;
             if end == "used" || end == "aborted" {
-                let during = |_: Lease| async {
+                let critical_section = |_: Lease| async {
                     harness.sleep(25_000).await;
-                    assert_eq!(held(&harness, exporter), (1.0, Some(5.0)), "extended, but held since then");
+                    assert_eq!(held(&harness, exporter), (1.0, Some(5.0)), "extensions keep the start time");
                     harness.sleep(1_000).await;
                 };
-                let using = redlock.using("x", s(10), during);
+                let using = redlock.using("x", s(10), critical_section);
                 let done = harness.cancel_after(s(if end == "used" { 60 } else { 25 }) + s(1) / 2, using);
                 assert_eq!(done.await.is_some(), end == "used");
             } else {
@@ -66,17 +72,21 @@ fn a_lock_leaves_the_gauges_however_it_ends(
                     "gone" => {
                         harness.nodes.iter().for_each(|node| node.clear());
                         assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
-                        assert_eq!(held(&harness, exporter), (0.0, None), "before the lock is dropped");
+                        assert_eq!(held(&harness, exporter), (0.0, None), "a lost lock should not count");
                     }
                     "expired" => {
                         lock.lease().lost().await;
-                        assert_eq!(held(&harness, exporter), (0.0, None), "before the lock is dropped");
+                        assert_eq!(held(&harness, exporter), (0.0, None), "a lost lock should not count");
                     }
                     "not noticed" => {
                         harness.sleep(60_000).await;
-                        assert_eq!(held(&harness, exporter), (1.0, Some(5.0)), "its owner may still work");
+                        assert_eq!(
+                            held(&harness, exporter),
+                            (1.0, Some(5.0)),
+                            "an unnoticed expiry still counts"
+                        );
                     }
-                    end => panic!("{end}?"),
+                    end => panic!("unknown case: {end}"),
                 }
             }
             assert_eq!(held(&harness, exporter), (0.0, None));
@@ -86,16 +96,16 @@ fn a_lock_leaves_the_gauges_however_it_ends(
 }
 
 #[test]
-fn the_oldest_lock_is_that_of_all_managers_of_a_process() {
+fn held_lock_gauges_combine_managers_with_the_same_label() {
     let harness = Harness::new(3);
-    exported(|exporter| {
+    with_prometheus(|exporter| {
         harness.run(async {
             let redlock = harness.redlock();
             let lock = async |redlock: &Redlock, name: &str| redlock.lock(name, s(60)).await.unwrap();
             let first = lock(&redlock, "a").await;
             harness.sleep(1_000).await;
             let other = harness.redlock();
-            assert_eq!(held(&harness, exporter), (1.0, Some(0.0)), "a new manager does not forget them");
+            assert_eq!(held(&harness, exporter), (1.0, Some(0.0)), "a new manager must not reset the gauges");
             let second = lock(&other, "b").await;
             harness.sleep(1_000).await;
             let third = lock(&redlock, "c").await;
@@ -103,7 +113,7 @@ fn the_oldest_lock_is_that_of_all_managers_of_a_process() {
 
             let labelled = harness.builder().label("reports").build().unwrap();
             let fourth = lock(&labelled, "d").await;
-            assert_eq!(held(&harness, exporter), (3.0, Some(0.0)), "it has gauges of its own");
+            assert_eq!(held(&harness, exporter), (3.0, Some(0.0)), "a labelled manager has separate gauges");
             assert_eq!(held_by(&harness, exporter, r#"{manager="reports"}"#), (1.0, Some(2.0)));
             drop((labelled, fourth));
             assert_eq!(held_by(&harness, exporter, r#"{manager="reports"}"#), (0.0, None));
@@ -111,7 +121,7 @@ fn the_oldest_lock_is_that_of_all_managers_of_a_process() {
             first.unlock().await.unwrap();
             assert_eq!(held(&harness, exporter), (2.0, Some(1.0)));
             drop((second, other));
-            assert_eq!(held(&harness, exporter), (1.0, Some(2.0)), "a manager takes its part with it");
+            assert_eq!(held(&harness, exporter), (1.0, Some(2.0)), "a dropped manager should not count");
             third.unlock().await.unwrap();
             assert_eq!(held(&harness, exporter), (0.0, None));
         });
@@ -119,9 +129,9 @@ fn the_oldest_lock_is_that_of_all_managers_of_a_process() {
 }
 
 #[test]
-fn a_lock_that_is_taken_over_is_held_since_then() {
+fn transferred_lock_counts_as_held_from_the_time_of_from_parts() {
     let harness = Harness::new(3);
-    exported(|exporter| {
+    with_prometheus(|exporter| {
         harness.run(async {
             let redlock = harness.redlock();
             let parts = redlock.lock("x", s(10)).await.unwrap().into_parts();
@@ -135,28 +145,29 @@ fn a_lock_that_is_taken_over_is_held_since_then() {
     });
 }
 
-/// What is shown of each node.
+/// Returns the `redlock_node_healthy` gauge of each node. `manager` is empty for managers without a label,
+/// and otherwise has the form `,manager="reports"`.
 fn healthy(exporter: &PrometheusHandle, manager: &str) -> [f64; 3] {
     let samples = scrape(exporter);
     [0, 1, 2].map(|node| samples[&format!(r#"redlock_node_healthy{{node="node {node}"{manager}}}"#)])
 }
 
 #[test]
-fn a_node_is_healthy_until_it_fails_and_after_it_recovers() {
+fn health_gauge_is_zero_from_node_failure_until_recovery() {
     let harness = Harness::new(3);
-    exported(|exporter| {
+    with_prometheus(|exporter| {
         harness.run(async {
             let redlock = harness.redlock();
-            let cycle = async || redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap();
-            assert_eq!(healthy(exporter, ""), [1.0; 3], "nothing is known of them yet");
-            cycle().await;
+            let lock_and_unlock = async || redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap();
+            assert_eq!(healthy(exporter, ""), [1.0; 3], "nodes count as healthy before any request");
+            lock_and_unlock().await;
             assert_eq!(healthy(exporter, ""), [1.0; 3]);
             for kind in
                 [BackendErrorKind::Indeterminate, BackendErrorKind::Transient, BackendErrorKind::Rejected]
             {
                 harness.nodes[1].fail_next(1, kind);
                 let lock = redlock.lock("x", s(10)).await.unwrap();
-                assert_eq!(healthy(exporter, ""), [1.0, 0.0, 1.0], "{kind:?}, also when no line is logged");
+                assert_eq!(healthy(exporter, ""), [1.0, 0.0, 1.0], "{kind:?} must show even if not logged");
                 lock.unlock().await.unwrap();
                 harness.sleep(1_000).await;
                 assert_eq!(healthy(exporter, ""), [1.0; 3]);
@@ -166,9 +177,9 @@ fn a_node_is_healthy_until_it_fails_and_after_it_recovers() {
 }
 
 #[test]
-fn a_node_is_unhealthy_while_one_manager_says_so_and_that_manager_lives() {
+fn health_gauge_is_zero_while_any_manager_considers_the_node_unhealthy() {
     let harness = Harness::new(3);
-    exported(|exporter| {
+    with_prometheus(|exporter| {
         harness.run(async {
             let (one, other) = (harness.redlock(), harness.redlock());
             let labelled = harness.builder().label("reports").build().unwrap();
@@ -176,10 +187,10 @@ fn a_node_is_unhealthy_while_one_manager_says_so_and_that_manager_lives() {
             one.lock("x", s(1)).await.unwrap().forget();
             other.lock("y", s(1)).await.unwrap().forget();
             assert_eq!(healthy(exporter, ""), [0.0, 1.0, 1.0]);
-            assert_eq!(healthy(exporter, r#",manager="reports""#), [1.0; 3], "it has asked no node");
+            assert_eq!(healthy(exporter, r#",manager="reports""#), [1.0; 3], "this manager sent no request");
             harness.nodes[0].start();
             one.lock("z", s(1)).await.unwrap().forget();
-            assert_eq!(healthy(exporter, ""), [0.0, 1.0, 1.0], "the other one knows nothing of it");
+            assert_eq!(healthy(exporter, ""), [0.0, 1.0, 1.0], "`other` has not seen the recovery");
             drop(other);
             assert_eq!(healthy(exporter, ""), [1.0; 3]);
             drop(labelled);

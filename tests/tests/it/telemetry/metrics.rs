@@ -1,26 +1,31 @@
-//! What is counted and timed.
+//! Tests the values of the counters, the duration histograms and the gauge of pending releases. Each test
+//! runs a scenario against in-memory nodes on simulated time, so the expected counts and durations are exact.
+//! `with_recorded_metrics` returns the final value of each metric, with a histogram reduced to the sum of its
+//! samples in milliseconds.
 
 use redlock_tests::harness::{Harness, ms, s};
 
 use crate::{
     sim::{
-        fencing::{AHEAD, counting, fenced},
+        fencing::{AHEAD, fenced, with_next_counters},
         odd_nodes::Stubborn,
     },
-    telemetry::capture::{lose_and_fail, metered},
+    telemetry::capture::{run_mixed_workload, with_recorded_metrics},
 };
 
 #[test]
-fn metrics_count_what_happened() {
+fn counters_record_the_outcomes_of_calls_rounds_and_requests() {
     let harness = Harness::new(3);
-    let ((), metrics) = metered(|| harness.run(lose_and_fail(&harness, &harness.redlock())));
+    let ((), metrics) =
+        with_recorded_metrics(|| harness.run(run_mixed_workload(&harness, &harness.redlock())));
     let expected = [
         ("redlock_locks_total{outcome=granted}", 3),
         ("redlock_locks_total{outcome=contended}", 1),
         ("redlock_locks_total{outcome=no_quorum}", 2),
         ("redlock_locks_total{outcome=rejected}", 1),
         ("redlock_rounds_total{outcome=won}", 3),
-        // The call that waits for a lock of its own manager asks the nodes in the end.
+        // The contended call waits locally, because its own manager holds the lock. Only its last attempt is
+        // sent to the nodes, so there is just one refused round.
         ("redlock_rounds_total{outcome=refused}", 1),
         ("redlock_rounds_total{outcome=no_quorum}", 2),
         ("redlock_rounds_total{outcome=rejected}", 1),
@@ -42,9 +47,9 @@ fn metrics_count_what_happened() {
 }
 
 #[test]
-fn metrics_time_waiting_and_holding_on_the_clock_of_the_runtime() {
+fn duration_histograms_use_the_runtime_clock() {
     let harness = Harness::new(1);
-    let ((), metrics) = metered(|| {
+    let ((), metrics) = with_recorded_metrics(|| {
         harness.run(async {
             harness.nodes[0].delay_replies(ms(7));
             let lock = harness.redlock().lock("x", s(10)).await.unwrap();
@@ -58,14 +63,15 @@ fn metrics_time_waiting_and_holding_on_the_clock_of_the_runtime() {
     assert_eq!(metrics["redlock_lock_duration_seconds{outcome=granted}"], 7);
     assert_eq!(metrics["redlock_lock_duration_seconds{outcome=cancelled}"], 50);
     assert_eq!(metrics["redlock_hold_duration_seconds{}"], 500);
-    // An acquire, and another, which was refused, so that there is nothing to release.
+    // The node received two acquire requests, which took 7 ms each. It refused the second, so the cancelled
+    // call did not need to send a release.
     assert_eq!(metrics["redlock_node_request_duration_seconds{node=node 0}"], 14);
 }
 
 #[test]
-fn locks_that_are_kept_are_counted_however_they_ended() {
+fn min_hold_counts_as_kept_after_unlock_drop_or_using() {
     let harness = Harness::new(3);
-    let ((), metrics) = metered(|| {
+    let ((), metrics) = with_recorded_metrics(|| {
         harness.run(async {
             let redlock = harness.builder().label("jobs").build().unwrap();
             let job = |name: &str| redlock.lock(name, s(10)).min_hold(s(10));
@@ -77,14 +83,14 @@ fn locks_that_are_kept_are_counted_however_they_ended() {
     assert_eq!(metrics["redlock_unlocks_total{manager=jobs,outcome=kept}"], 3);
     let unlocks = metrics.iter().filter(|(name, _)| name.starts_with("redlock_unlocks_total"));
     assert_eq!(unlocks.map(|(_, number)| number).sum::<i64>(), 3, "{metrics:#?}");
-    assert_eq!(metrics["redlock_locks_held{manager=jobs}"], 0, "nobody holds them");
+    assert_eq!(metrics["redlock_locks_held{manager=jobs}"], 0, "kept locks should not count as held");
     assert_eq!(metrics["redlock_lost_total{manager=jobs,reason=expired}"], 0);
 }
 
 #[test]
-fn second_trips_for_fencing_tokens_are_counted() {
-    let harness = counting(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]);
-    let ((), metrics) = metered(|| {
+fn extra_round_trips_for_fencing_tokens_are_counted() {
+    let harness = with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]);
+    let ((), metrics) = with_recorded_metrics(|| {
         harness.run(async {
             let redlock = fenced(&harness);
             redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap();
@@ -92,27 +98,32 @@ fn second_trips_for_fencing_tokens_are_counted() {
         });
     });
     assert_eq!(metrics["redlock_rounds_total{outcome=won}"], 2);
-    assert_eq!(metrics["redlock_fence_raises_total{outcome=done}"], 1, "they agree from then on");
+    assert_eq!(
+        metrics["redlock_fence_raises_total{outcome=done}"], 1,
+        "only the first lock should need a raise"
+    );
     let raised = "redlock_node_requests_total{node=node 0,verb=raise,outcome=granted}";
     assert_eq!(metrics[raised], 1);
 }
 
 #[test]
-fn pending_releases_are_a_gauge_that_comes_back_to_zero() {
-    let pending = |seconds: u64, keep: bool| {
+fn pending_releases_gauge_returns_to_zero() {
+    // Drops a lock that the nodes fail to release, and returns each node's gauge `seconds` later. Unless
+    // `keep_runtime` is set, the manager and its runtime are dropped before the gauges are read.
+    let pending = |seconds: u64, keep_runtime: bool| {
         let harness = Harness::new(3);
         let mut kept = None;
-        let ((), metrics) = metered(|| {
+        let ((), metrics) = with_recorded_metrics(|| {
             let redlock = harness.redlock_over(Stubborn);
             harness.run(async {
                 drop(redlock.lock("stubborn", s(10)).await.unwrap());
                 harness.sleep(seconds * 1_000).await;
             });
-            kept = keep.then_some((redlock, harness));
+            kept = keep_runtime.then_some((redlock, harness));
         });
         [0, 1, 2].map(|node| metrics[&format!("redlock_pending_releases{{node={node}}}")])
     };
     assert_eq!(pending(1, true), [1, 1, 1]);
-    assert_eq!(pending(12, true), [0, 0, 0], "their keys have expired");
-    assert_eq!(pending(1, false), [0, 0, 0], "what is pending ends with its runtime");
+    assert_eq!(pending(12, true), [0, 0, 0], "retries should end when the keys expire");
+    assert_eq!(pending(1, false), [0, 0, 0], "retries should end when the runtime is dropped");
 }

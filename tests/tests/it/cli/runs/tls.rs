@@ -1,4 +1,5 @@
-//! `redlock` with the certificates that servers with TLS want.
+//! Tests the TLS options of `redlock`: `--cacert`, `--cert` and `--key`. Each test generates its own CA and
+//! certificates, and starts real servers that require a client certificate.
 
 use std::{fs, path::Path};
 
@@ -8,7 +9,8 @@ use tempfile::TempDir;
 
 use crate::cli::process::{CommandLine, soon};
 
-/// An authority, and a certificate with its key for clients and for servers on loopback.
+/// Writes a new CA certificate to `folder`, together with a key and a certificate for 127.0.0.1 that the CA
+/// has signed. The servers and the client use the same key and certificate.
 fn write_certificates(folder: &Path) {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -21,7 +23,8 @@ fn write_certificates(folder: &Path) {
     fs::write(folder.join("own.key"), key.serialize_pem()).unwrap();
 }
 
-/// Servers that want certificates of their clients, as Redis does by default, and their addresses.
+/// Starts three TLS servers that require client certificates, which is the default in Redis. Returns the
+/// servers and their TLS addresses.
 fn start([ca, cert, key]: &[String; 3]) -> ([Server; 3], Vec<String>) {
     let ports = [(); 3].map(|()| ReservedPort::new());
     let servers = ports.each_ref().map(|port| {
@@ -32,33 +35,35 @@ fn start([ca, cert, key]: &[String; 3]) -> ([Server; 3], Vec<String>) {
     (servers, ports.iter().map(|port| format!("127.0.0.1:{}", port.number())).collect())
 }
 
+/// Returns the paths of the CA certificate, the signed certificate and its key in `folder`.
 fn files(folder: &TempDir) -> [String; 3] {
     ["ca.pem", "own.pem", "own.key"].map(|name| folder.path().join(name).to_str().unwrap().to_owned())
 }
 
-/// The command runs until the lock has been extended, which takes connections with the new one. It would be
-/// stopped a second before the end of the TTL, so that a busy machine has nine seconds for three handshakes.
+/// The test replaces the certificate files and closes all connections, so the next extension has to reconnect
+/// with the new certificate. With this TTL and `--kill-after`, a busy machine has nine seconds for the three
+/// handshakes before `redlock` would stop the command.
 #[test]
-fn a_certificate_that_is_renewed_in_its_file_is_used_for_new_connections() {
-    let [old, new, own] = [(); 3].map(|()| TempDir::new().unwrap());
+fn renewed_certificate_file_is_used_for_new_connections() {
+    let [old, new, in_use] = [(); 3].map(|()| TempDir::new().unwrap());
     write_certificates(old.path());
     write_certificates(new.path());
     let (servers, addresses) = start(&files(&old));
-    let ([ca, ..], [_, cert, key]) = (files(&old), files(&own));
-    let take = |from: &TempDir| {
+    let ([ca, ..], [_, cert, key]) = (files(&old), files(&in_use));
+    let install_certificate = |from: &TempDir| {
         let [_, new_cert, new_key] = files(from);
         fs::copy(new_cert, &cert).unwrap();
         fs::copy(new_key, &key).unwrap();
     };
-    take(&old);
+    install_certificate(&old);
     let nodes: Vec<_> = addresses.iter().map(|address| format!("rediss://{address}")).collect();
-    let line = CommandLine::bare(&format!(
+    let line = CommandLine::without_nodes(&format!(
         "run --ttl 15s --kill-after 1s --cacert {ca} --cert {cert} --key {key} x"
     ));
     let line = line.variable("REDLOCK_NODES", &nodes.join(","));
     let mut process = line.script("echo up >up; while [ ! -e go ]; do sleep 0.1; done; echo ran").start();
     process.wait_for("up");
-    take(&new);
+    install_certificate(&new);
     for server in &servers {
         server.command::<()>(&["CONFIG", "SET", "tls-ca-cert-file", &files(&new)[0]]);
         server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
@@ -72,7 +77,7 @@ fn a_certificate_that_is_renewed_in_its_file_is_used_for_new_connections() {
 }
 
 #[test]
-fn servers_that_want_a_certificate_get_it() {
+fn client_certificate_is_sent_and_bad_tls_options_are_explained() {
     let folder = TempDir::new().unwrap();
     write_certificates(folder.path());
     let certificates = files(&folder);
@@ -83,25 +88,29 @@ fn servers_that_want_a_certificate_get_it() {
         nodes.collect::<Vec<_>>().join(",")
     };
     let run = |options: &str, scheme: &str| {
-        let line = CommandLine::bare(&format!("run {options} x")).variable("REDLOCK_NODES", &nodes(scheme));
+        let line =
+            CommandLine::without_nodes(&format!("run {options} x")).variable("REDLOCK_NODES", &nodes(scheme));
         line.script("echo ran").finish()
     };
-    let all = format!("--cacert {ca} --cert {cert} --key {key}");
-    let ended = run(&all, "rediss://");
-    // A slow server may not have answered by now, which is reported.
+    let tls_options = format!("--cacert {ca} --cert {cert} --key {key}");
+    let ended = run(&tls_options, "rediss://");
+    // Standard error is not compared, because `redlock` warns if a slow server has not replied yet.
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
     assert!(servers.iter().filter(|server| server.calls("set") + server.calls("eval") > 0).count() >= 2);
-    let status =
-        || CommandLine::bare(&format!("status {all}")).variable("REDLOCK_NODES", &nodes("rediss://"));
-    // On a busy machine, a login may take longer than it waits.
+    let status = || {
+        CommandLine::without_nodes(&format!("status {tls_options}"))
+            .variable("REDLOCK_NODES", &nodes("rediss://"))
+    };
+    // Retry, because on a busy machine connecting may take longer than the default timeout of `status`.
     assert!(soon(|| status().finish().code == 0));
 
     let encrypted = folder.path().join("encrypted.key").to_str().unwrap().to_owned();
-    fs::write(&encrypted, ENCRYPTED).unwrap();
-    // A certificate may have its key in the same file, which is not read where another one is named.
-    let both = folder.path().join("both.pem").to_str().unwrap().to_owned();
-    fs::write(&both, fs::read_to_string(&cert).unwrap() + ENCRYPTED).unwrap();
-    let ended = run(&format!("--cacert {ca} --cert {both} --key {key}"), "rediss://");
+    fs::write(&encrypted, ENCRYPTED_KEY).unwrap();
+    // A certificate file may also contain a key. `redlock` must ignore that key, which here is unusable, and
+    // read the file given by `--key`.
+    let cert_with_key = folder.path().join("both.pem").to_str().unwrap().to_owned();
+    fs::write(&cert_with_key, fs::read_to_string(&cert).unwrap() + ENCRYPTED_KEY).unwrap();
+    let ended = run(&format!("--cacert {ca} --cert {cert_with_key} --key {key}"), "rediss://");
     assert_eq!(ended.code, 0, "{}", ended.err);
     for (options, scheme, code, message) in [
         ("", "rediss://", 78, "certificate refused"),
@@ -121,14 +130,14 @@ fn servers_that_want_a_certificate_get_it() {
 }
 
 #[test]
-fn unreadable_system_certificates_end_the_run_with_a_remedy() {
+fn unreadable_system_certificates_cause_an_error_that_suggests_a_fix() {
     let folder = TempDir::new().unwrap();
     write_certificates(folder.path());
     let (_servers, addresses) = start(&files(&folder));
     let [ca, cert, key] = files(&folder);
     let run = |system: &str| {
         let line = format!("run --cacert {ca} --cert {cert} --key {key} --node rediss://{} x", addresses[0]);
-        CommandLine::bare(&line).variable("SSL_CERT_FILE", system).script("echo ran").finish()
+        CommandLine::without_nodes(&line).variable("SSL_CERT_FILE", system).script("echo ran").finish()
     };
     // File permissions do not stop root, but no user can read a file that does not exist.
     let ended = run("missing.pem");
@@ -137,4 +146,5 @@ fn unreadable_system_certificates_end_the_run_with_a_remedy() {
     assert_eq!(run(&ca).out, "ran\n");
 }
 
-const ENCRYPTED: &str = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMAA=\n-----END ENCRYPTED PRIVATE KEY-----\n";
+const ENCRYPTED_KEY: &str =
+    "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMAA=\n-----END ENCRYPTED PRIVATE KEY-----\n";
