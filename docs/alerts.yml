@@ -1,4 +1,4 @@
-# Prometheus alerting rules, explained in observability.md and tested by `tests/alerts`.
+# Prometheus alerting rules, explained in observability.md and tested by `tests/tools/alerts`.
 # Adjust the thresholds to your workload.
 groups:
   - name: redlock

@@ -57,7 +57,7 @@ jobs:
     timeout-minutes: 10
     steps:
       - uses: actions/checkout@v4
-      - run: tests/alerts
+      - run: tests/tools/alerts
   # Checks the licences, sources and security advisories of the dependencies against deny.toml.
   deny:
     runs-on: ubuntu-latest

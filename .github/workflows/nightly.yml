@@ -68,9 +68,9 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
       # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
-      - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" tests/matrix --image "$IMAGE"
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" tests/tools/matrix --image "$IMAGE"
         env: { IMAGE: "${{ matrix.image }}" }
-  # Runs the tests against the server versions listed in `tests/matrix`, which need no Docker image.
+  # Runs the tests against the server versions listed in `tests/tools/matrix`, which need no Docker image.
   packages:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -80,7 +80,7 @@ jobs:
       - run: rustup toolchain install stable --profile minimal
       - run: sudo apt-get update -qq && sudo RUNLEVEL=1 apt-get install -qq -y --no-install-recommends redis-server
       # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
-      - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" tests/matrix
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" tests/tools/matrix
   alone:
     runs-on: ubuntu-latest
     timeout-minutes: 90
@@ -116,7 +116,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
-      - run: tests/mutants/run
+      - run: tests/tools/mutants/run
   fuzz:
     runs-on: ubuntu-latest
     timeout-minutes: 60

@@ -1,7 +1,8 @@
 //! Converts the core's commands into redis-rs commands, and reuses their buffers.
 //!
 //! Each thread keeps a pool of cleared commands, so that a request usually allocates nothing for its command.
-//! Without the pool, a lock and its unlock take 6% more instructions, as `tests/instructions` counts them.
+//! Without the pool, a lock and its unlock take 6% more instructions, as `tests/tools/instructions` counts
+//! them.
 
 use std::cell::RefCell;
 

@@ -5,7 +5,7 @@
 //!
 //! The scripts whose names end in `_ONE` are variants for a lock on a single resource. They exist because
 //! they save the server CPU time. The comment of each variant states the gain for one lock and its unlock, as
-//! measured by `tests/script-cost`.
+//! measured by `tests/tools/script-cost`.
 //!
 //! A script that votes for a lock must run a write command, even if it has nothing to change. A read-only
 //! replica then replies with an error. Otherwise the replica would vote with the keys that it has copied from

@@ -1,0 +1,145 @@
+//! Tests `redlock run --at-least`, which keeps the lock for a minimum time even if the command ends sooner.
+//! The option lets several machines schedule the same job, and still run it only once per period. Each
+//! `redlock` process in these tests stands for one machine.
+
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use redlock_tests::harness::server::{Server, everywhere};
+use rustix::process::Signal;
+
+use crate::cli::process::{CommandLine, in_parallel, soon};
+
+const AT_LEAST: Duration = Duration::from_secs(3);
+
+/// Returns a script that records its run in a file in `shared`, and then exits with `code`.
+fn job(shared: &tempfile::TempDir, code: i32) -> String {
+    format!("echo run >>{}/runs; exit {code}", shared.path().display())
+}
+
+/// Returns how many times the script from `job` has run.
+fn count_runs(shared: &tempfile::TempDir) -> usize {
+    std::fs::read_to_string(shared.path().join("runs")).unwrap_or_default().lines().count()
+}
+
+#[test]
+fn short_job_runs_once_per_period_and_keeps_its_exit_code() {
+    in_parallel([(0, 0), (3, 1)], |(code, down)| {
+        let mut servers = Server::start_some(3);
+        servers.truncate(3 - down);
+        let shared = tempfile::TempDir::new().unwrap();
+        let mut urls: Vec<String> = servers.iter().map(Server::url).collect();
+        urls.extend((0..down).map(|_| "redis://127.0.0.1:1".to_owned()));
+        let run = |options: &str| {
+            let line = CommandLine::new(&[], &format!("run --no-wait --quiet --at-least 3s {options} x"));
+            line.variable("REDLOCK_NODES", &urls.join(",")).script(&job(&shared, code)).finish()
+        };
+        let first = run("");
+        // Work out the start time afterwards, because the first `run` may have had to compile `redlock`
+        // first.
+        let start = Instant::now().checked_sub(first.took).unwrap();
+        assert_eq!((first.code, first.out.as_str(), first.err.as_str()), (code, "", ""));
+        // Runs that start within the `--at-least` period must be refused. On a busy machine, however, the
+        // last of them may reach the servers only after the period has ended, and then it runs the job.
+        let mut free_at = start + first.took + AT_LEAST * 102 / 100;
+        let mut expected = 1;
+        while start.elapsed() < AT_LEAST - Duration::from_secs(1) {
+            let another = run("");
+            assert_eq!(another.err, "");
+            if another.code != 75 {
+                assert!(start.elapsed() > AT_LEAST && another.code == code, "{another:?}");
+                expected += 1;
+                free_at = Instant::now() + AT_LEAST * 102 / 100;
+            }
+            sleep(Duration::from_millis(200));
+        }
+        assert_eq!(count_runs(&shared), expected);
+        // Wait until the keys expire, which is later than `--at-least` by the allowance for clock drift.
+        sleep(free_at.saturating_duration_since(Instant::now()));
+        let next = run("--fenced");
+        assert_eq!((next.code, next.err.as_str()), (code, ""));
+        assert_eq!(count_runs(&shared), expected + 1);
+    });
+}
+
+#[test]
+fn verbose_output_says_whether_the_lock_was_kept_or_released() {
+    let servers = Server::start_some(3);
+    let ended = CommandLine::new(&servers, "run --verbose --at-least 1m x").script("true").finish();
+    assert_eq!(ended.code, 0);
+    assert!(ended.err.contains("redlock: the lock remains held for another 5"), "{}", ended.err);
+    assert!(!ended.err.contains("released") && !ended.err.contains("release:"), "{}", ended.err);
+    let left = servers[0].ttl("x").unwrap();
+    assert!((Duration::from_secs(50)..Duration::from_secs(61)).contains(&left), "{left:?}");
+
+    let ended =
+        CommandLine::new(&servers, "run --verbose --ttl 30s --at-least 500ms y").script("sleep 1").finish();
+    assert_eq!(ended.code, 0, "{}", ended.err);
+    assert!(ended.err.contains("redlock: released the lock\n"), "{}", ended.err);
+    assert!(everywhere(&servers, "y", None));
+}
+
+#[test]
+fn lock_is_kept_if_the_command_is_stopped_but_released_if_it_cannot_start() {
+    let servers = Server::start_some(3);
+    let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms --at-least 1m x").script("sleep 20");
+    let ended = ended.finish();
+    assert_eq!(
+        (ended.code, ended.err.as_str()),
+        (124, "redlock: the --at-most time limit was reached: stopping the command\n")
+    );
+    let ended =
+        CommandLine::new(&servers, "run --at-least 1m y").arguments(["--", "no-such-command"]).finish();
+    assert_eq!(ended.code, 127);
+    assert!(
+        everywhere(&servers, "y", None),
+        "the lock must be released, so that another machine can run the job"
+    );
+    let mut stopped =
+        CommandLine::new(&servers, "run --at-least 1m z").script("echo go >go; sleep 20").start();
+    stopped.wait_for("go");
+    stopped.signal(Signal::TERM);
+    assert_eq!(stopped.finish().code, 143);
+    for (name, code) in [("x", 124), ("z", 143)] {
+        assert!(servers.iter().all(|server| server.get(name).is_some()), "{name}");
+        assert!(servers[0].ttl(name).unwrap() > Duration::from_secs(30), "{name}");
+        let other = CommandLine::new(&servers, "run --no-wait").arguments([name]).script("true").finish();
+        let (started, ended) = (": started 20", format!("Z, ended with {code} at 20"));
+        assert!(other.err.contains(started) && other.err.contains(&ended), "{}", other.err);
+    }
+}
+
+#[test]
+fn lock_is_kept_when_redlock_is_killed() {
+    let servers = Server::start_some(3);
+    let script = "echo $$ >pid; exec sleep 20";
+    let mut process = CommandLine::new(&servers, "run --ttl 9s --at-least 1m x").script(script).start();
+    let pid = process.wait_for("pid");
+    process.signal(Signal::KILL);
+    process.finish();
+    // The watchdog stops the command, just as it does without `--at-least`.
+    assert!(soon(|| !std::path::Path::new(&format!("/proc/{pid}/stat")).exists()));
+    assert!(servers[0].ttl("x").unwrap() > Duration::from_secs(30));
+    let other = CommandLine::new(&servers, "run --no-wait x").script("true").finish();
+    assert_eq!(other.code, 75, "{}", other.err);
+}
+
+#[test]
+fn durations_above_max_ttl_are_usage_errors() {
+    let servers = Server::start_some(3);
+    let refused = |options: &str| {
+        let ended = CommandLine::new(&servers, &format!("run {options} x")).script("echo ran").finish();
+        assert_eq!((ended.code, ended.out.as_str()), (64, ""), "{}", ended.err);
+        ended.err
+    };
+    assert_eq!(
+        refused("--max-ttl 1m --at-least 1m"),
+        "redlock: --at-least 1m needs a TTL of 1m 609ms to allow for clock drift, but the maximum TTL is \
+         1m; use a shorter --at-least\n"
+    );
+    let stderr = refused("--max-ttl 10s --at-least 5s --ttl 20s");
+    assert_eq!(stderr, "redlock: invalid request: a TTL of 20s is too long: the maximum is 10s\n");
+    assert!(everywhere(&servers, "x", None));
+}

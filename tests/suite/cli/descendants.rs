@@ -1,0 +1,157 @@
+//! Tests how `redlock run` stops descendants of the command that have started their own session, and so do
+//! not receive signals sent to the command's process group. These descendants must end with the command. The
+//! exception is a daemon, whose parent has already exited: `redlock` leaves it running and prints its PID.
+
+use redlock_tests::harness::server::{Server, everywhere};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::cli::process::{CommandLine, Process, in_parallel, is_running, soon};
+
+/// Scripts that start a descendant in a new session, each with a description. The descendant writes its PID
+/// to the file `other` once it is running. The final `true` stops the shell from calling `exec` on its last
+/// command, which would leave the descendant without that shell as its parent.
+const SESSION_SCRIPTS: [(&str, &str); 4] = [
+    ("a session", "setsid -w sh -c 'echo $$ >other; exec sleep 60'; true"),
+    (
+        "a session within a session",
+        r#"setsid -w sh -c 'setsid -w sh -c "echo \$\$ >other; exec sleep 60"; true'; true"#,
+    ),
+    (
+        "a session that ignores SIGTERM",
+        r#"setsid -w sh -c 'trap "" TERM; echo $$ >other; while :; do sleep 0.1; done'; true"#,
+    ),
+    (
+        "a process that ignores SIGTERM, and whose parent ends by it",
+        r#"setsid -w sh -c 'setsid -w sh -c "trap \"\" TERM; echo \$\$ >other; while :; do sleep 0.1; done"; true'; true"#,
+    ),
+];
+
+/// A script that starts a daemon. The daemon's parent has exited by the time the file `up` appears.
+const DAEMON_SCRIPT: &str = "
+(setsid sh -c 'echo $$ >other; exec sleep 60' &)
+while [ ! -s other ]; do sleep 0.1; done
+echo up >up
+while :; do sleep 0.1; done
+";
+
+/// The event that makes the command end: the loss of the lock, or a signal to `redlock`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum StopCause {
+    LockLost,
+    Signal(Signal),
+}
+
+const STOP_CAUSES: [StopCause; 3] =
+    [StopCause::LockLost, StopCause::Signal(Signal::TERM), StopCause::Signal(Signal::KILL)];
+
+/// Starts `script` under the lock `name`, and returns `redlock` and the PID of the script's descendant.
+fn start(servers: &[Server], name: &str, script: &str) -> (Process, String) {
+    let line = CommandLine::new(servers, &format!("run --ttl 6s --kill-after 1s {name}"));
+    let mut process = line.script(script).start();
+    let descendant = process.wait_for("other");
+    (process, descendant)
+}
+
+fn stop_command(servers: &[Server], name: &str, process: &Process, cause: StopCause) {
+    match cause {
+        StopCause::LockLost => servers.iter().for_each(|server| server.command::<()>(&["DEL", name])),
+        StopCause::Signal(signal) => process.signal(signal),
+    }
+}
+
+fn kill(pid: &str) {
+    let _ = kill_process(Pid::from_raw(pid.parse().unwrap()).unwrap(), Signal::KILL);
+}
+
+#[test]
+fn descendants_in_other_sessions_are_stopped_with_the_command() {
+    let servers = Server::start_some(3);
+    let cases = SESSION_SCRIPTS
+        .iter()
+        .flat_map(|(description, script)| STOP_CAUSES.map(|cause| (description, script, cause)));
+    // Skip the cases that would never finish. After forwarding SIGTERM, `redlock` waits without a time limit
+    // for a descendant that ignores the signal.
+    let endless = |description: &str, cause| {
+        cause == StopCause::Signal(Signal::TERM) && description.contains("ignores")
+    };
+    let cases = cases.filter(|(description, _, cause)| !endless(description, *cause));
+    in_parallel(cases.enumerate(), |(number, (description, script, cause))| {
+        let name = format!("x{number}");
+        let (mut process, descendant) = start(&servers, &name, script);
+        stop_command(&servers, &name, &process, cause);
+        let ended = process.wait();
+        // If `redlock` was killed, its watchdog may still be stopping the descendant, so wait for that.
+        let gone = if cause == StopCause::Signal(Signal::KILL) {
+            soon(|| !is_running(&descendant))
+        } else {
+            !is_running(&descendant)
+        };
+        kill(&descendant);
+        assert!(gone, "{description} is still running, {cause:?}: {}", ended.err);
+        assert!(!ended.err.contains("not stopped"), "{description}, {cause:?}: {}", ended.err);
+        assert!(
+            cause == StopCause::Signal(Signal::KILL) || everywhere(&servers, &name, None),
+            "{description}, {cause:?}"
+        );
+    });
+}
+
+#[test]
+fn lock_is_held_until_a_descendant_that_ignores_sigterm_exits() {
+    let servers = Server::start_some(3);
+    let (mut process, descendant) = start(&servers, "x", SESSION_SCRIPTS[2].1);
+    process.signal(Signal::TERM);
+    let reported = soon(|| process.err().contains("the command has ended, but process group "));
+    let held = !everywhere(&servers, "x", None);
+    kill(&descendant);
+    assert!(reported && held, "{}", process.err());
+    assert_eq!(process.wait().code, 143);
+    assert!(everywhere(&servers, "x", None));
+}
+
+/// Imitates a service manager, which sends SIGTERM and then SIGKILL if the service does not exit in time. The
+/// SIGTERM ends the descendant's parent, but the watchdog must not mistake the orphan for a daemon.
+#[test]
+fn descendant_orphaned_by_sigterm_is_stopped_when_redlock_is_killed() {
+    let servers = Server::start_some(3);
+    in_parallel(SESSION_SCRIPTS[2..].iter().zip(["x", "y"]), |((description, script), name)| {
+        let (mut process, descendant) = start(&servers, name, script);
+        process.signal(Signal::TERM);
+        assert!(
+            soon(|| process.err().contains("the command has ended, but process group ")),
+            "{description}"
+        );
+        process.signal(Signal::KILL);
+        process.wait();
+        let gone = soon(|| !is_running(&descendant));
+        kill(&descendant);
+        assert!(gone, "{description} is still running: {}", process.err());
+    });
+}
+
+#[test]
+fn daemon_keeps_running_and_its_pid_is_reported() {
+    let servers = Server::start_some(3);
+    in_parallel(STOP_CAUSES.into_iter().zip(["x", "y", "z"]), |(cause, name)| {
+        let (mut process, descendant) = start(&servers, name, DAEMON_SCRIPT);
+        process.wait_for("up");
+        stop_command(&servers, name, &process, cause);
+        let ended = process.wait();
+        let watchdog_is_done =
+            || cause != StopCause::Signal(Signal::KILL) || everywhere(&servers, name, None);
+        assert!(soon(watchdog_is_done));
+        let survived = is_running(&descendant);
+        kill(&descendant);
+        assert!(survived, "{cause:?}: {}", ended.err);
+        let line = format!(
+            "redlock: these processes were not stopped, and keep running without the lock on \
+             {name}: {descendant}\n"
+        );
+        assert_eq!(
+            ended.err.ends_with(&line),
+            cause != StopCause::Signal(Signal::KILL),
+            "{cause:?}: {}",
+            ended.err
+        );
+    });
+}

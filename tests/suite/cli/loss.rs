@@ -1,0 +1,203 @@
+//! Tests that the command is stopped when its lock is lost, so that it does not keep running beside the next
+//! holder. The tests delete or overwrite the keys, or pause or kill servers, and expect exit code 79 (lock
+//! lost). Other tests kill or suspend `redlock` itself, and then its watchdog process must stop the command.
+
+use std::{
+    fs,
+    time::{Duration, SystemTime},
+};
+
+use redlock_tests::harness::server::Server;
+use rustix::process::Signal;
+
+use crate::cli::process::{CommandLine, Process, in_parallel, is_extended, is_running, soon};
+
+/// The TTL that most of these tests pass to `--ttl`. It is this long because the watchdog has only a sixth of
+/// the TTL to stop the command, and that must be enough on a busy machine.
+const TTL: Duration = Duration::from_secs(9);
+
+/// A script that only SIGKILL can stop. It starts a background process that ignores SIGTERM, records its own
+/// SIGTERM in the file `term`, and appends a heartbeat to the file `beat` for as long as it runs.
+const SURVIVES_SIGTERM: &str = r#"
+sh -c 'trap "" TERM; while :; do sleep 0.1; done' & echo $! >background
+trap "echo term >term" TERM
+while :; do echo beat >>beat; sleep 0.1; done
+"#;
+/// A script that records SIGTERM in the file `term`, and then exits with 0.
+const EXITS_ON_SIGTERM: &str =
+    r#"trap 'echo term >term; exit 0' TERM; echo up >up; while :; do sleep 0.1; done"#;
+
+/// Runs `script` under the lock `x`, and waits until it has written `file` and all servers have the key.
+fn start(servers: &[Server], options: &str, script: &str, file: &str) -> Process {
+    let mut process = CommandLine::new(servers, &format!("run {options} x")).script(script).start();
+    process.wait_for(file);
+    assert!(soon(|| servers.iter().all(|server| server.get("x").is_some())));
+    process
+}
+
+/// Returns how long the command kept running after `since`, judging by its last write to `beat`. The result
+/// is zero if a busy machine gave the command no chance to write after `since`.
+fn time_alive_since(process: &Process, since: SystemTime) -> Duration {
+    let last = fs::metadata(process.path("beat")).unwrap().modified().unwrap();
+    last.duration_since(since).unwrap_or_default()
+}
+
+#[test]
+fn command_is_stopped_when_another_client_overwrites_the_keys() {
+    let servers = Server::start_some(3);
+    let mut process = start(&servers, "", EXITS_ON_SIGTERM, "up");
+    for server in &servers[..2] {
+        server.command::<()>(&["SET", "x", "another"]);
+    }
+    let ended = process.wait();
+    assert_eq!(ended.code, 79, "{}", ended.err);
+    assert_eq!(process.read("term"), "term\n", "{}", process.err());
+    assert!(ended.err.contains("the lock on x was lost ("), "{}", ended.err);
+    let refused =
+        servers[..2].iter().all(|server| ended.err.contains(&format!("{}: refused", server.address())));
+    assert!(refused, "{}", ended.err);
+    assert!(servers[..2].iter().all(|server| server.get("x").as_deref() == Some("another")));
+    assert_eq!(servers[2].get("x"), None);
+}
+
+#[test]
+fn command_that_ignores_sigterm_is_killed_with_its_children() {
+    let servers = Server::start_some(3);
+    let mut process = start(&servers, "--ttl 9s --kill-after 3s", SURVIVES_SIGTERM, "beat");
+    let background = process.wait_for("background");
+    assert!(is_running(&background));
+    servers.iter().for_each(|server| server.command::<()>(&["DEL", "x"]));
+    let ended = process.wait();
+    assert_eq!(ended.code, 79, "{}", ended.err);
+    assert_eq!(process.read("term"), "term\n", "{}", process.err());
+    assert!(soon(|| !is_running(&background)), "the background process is still running");
+}
+
+#[test]
+fn command_ends_before_the_lock_expires_when_a_majority_is_unresponsive() {
+    let servers = Server::start_some(3);
+    let mut process = start(&servers, "--ttl 9s", SURVIVES_SIGTERM, "beat");
+    let background = process.wait_for("background");
+    servers[..2].iter().for_each(Server::pause);
+    let paused = SystemTime::now();
+    let ended = process.wait();
+    assert_eq!(ended.code, 79, "{}", ended.err);
+    let time_alive = time_alive_since(&process, paused);
+    // The last successful extension came before the pause, so the lock expires within one TTL of the pause.
+    // The command must have ended by then.
+    assert!(time_alive < TTL, "{time_alive:?}: {}", ended.err);
+    assert_eq!(process.read("term"), "term\n", "{}", process.err());
+    assert!(soon(|| !is_running(&background)));
+    assert!(ended.err.contains("cannot extend the lock on x on a quorum"), "{}", ended.err);
+    let is_reported = |server: &Server| ended.err.contains(&format!("{}: indeterminate", server.address()));
+    assert!(servers[..2].iter().all(is_reported), "{}", ended.err);
+    servers.iter().for_each(Server::resume);
+}
+
+#[test]
+fn command_is_stopped_when_a_majority_of_servers_dies() {
+    let mut servers = Server::start_some(3);
+    let mut process = start(&servers, "--ttl 9s", EXITS_ON_SIGTERM, "up");
+    servers[0].kill();
+    servers[2].kill();
+    let ended = process.wait();
+    assert_eq!(ended.code, 79, "{}", ended.err);
+    assert_eq!(process.read("term"), "term\n", "{}", process.err());
+    assert!(soon(|| servers[1].get("x").is_none()));
+}
+
+#[test]
+fn command_keeps_running_when_a_minority_is_paused_or_killed() {
+    in_parallel([true, false], |pause| {
+        let mut servers = Server::start_some(3);
+        let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 5";
+        let mut process = start(&servers, "--ttl 9s", script, "up");
+        if pause {
+            servers[1].pause();
+        } else {
+            servers[1].kill();
+        }
+        assert!(is_extended(&servers[0]), "{}", process.err());
+        assert!(soon(|| process.err().ends_with("; the lock still has a quorum\n")), "{}", process.err());
+        fs::write(process.path("go"), "").unwrap();
+        let ended = process.wait();
+        assert_eq!(ended.code, 5, "paused: {pause}: {}", ended.err);
+        assert_eq!(ended.err.lines().count(), 1, "paused: {pause}: {}", ended.err);
+        assert!(servers[0].get("x").is_none() && servers[2].get("x").is_none());
+        if pause {
+            servers[1].resume();
+            assert!(soon(|| servers[1].get("x").is_none()));
+        }
+    });
+}
+
+#[test]
+fn successful_command_exits_with_79_if_the_lock_was_lost() {
+    let servers = Server::start_some(3);
+    let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 0";
+    let mut process = start(&servers, "--ttl 1m", script, "up");
+    servers.iter().for_each(|server| server.command::<()>(&["DEL", "x"]));
+    fs::write(process.path("go"), "").unwrap();
+    let ended = process.wait();
+    assert_eq!(ended.code, 79, "{}", ended.err);
+    assert!(ended.err.contains("code 0, but the lock had already been lost"), "{}", ended.err);
+}
+
+#[test]
+fn watchdog_stops_the_command_when_redlock_is_killed() {
+    let servers = Server::start_some(3);
+    let mut process = start(&servers, "--ttl 9s --kill-after 3s", SURVIVES_SIGTERM, "beat");
+    let background = process.wait_for("background");
+    let killed = SystemTime::now();
+    process.signal(Signal::KILL);
+    assert_eq!(process.wait().code, 137);
+    assert!(soon(|| !is_running(&background)), "the background process is still running");
+    assert_eq!(process.read("term"), "term\n", "{}", process.err());
+    assert!(process.err().contains("redlock was killed: stopping the command"), "{}", process.err());
+    let time_alive = time_alive_since(&process, killed);
+    assert!(time_alive < TTL, "{time_alive:?}");
+    assert!(soon(|| servers.iter().all(|server| server.get("x").is_none())), "the lock did not expire");
+}
+
+#[test]
+fn watchdog_stops_the_command_before_expiry_when_redlock_is_suspended() {
+    let servers = Server::start_some(3);
+    let mut process = start(&servers, "--ttl 9s", SURVIVES_SIGTERM, "beat");
+    let background = process.wait_for("background");
+    let stopped = SystemTime::now();
+    process.signal(Signal::STOP);
+    assert!(soon(|| !is_running(&background)), "the background process is still running");
+    let time_alive = time_alive_since(&process, stopped);
+    assert!(time_alive < TTL, "{time_alive:?}");
+    assert_eq!(process.read("term"), "term\n", "{}", process.err());
+    process.signal(Signal::CONT);
+    let ended = process.wait();
+    assert_eq!(ended.code, 79, "{}", ended.err);
+}
+
+/// The run must not look like a success, even if the command handles the watchdog's SIGTERM and exits with 0.
+#[test]
+fn exit_code_is_79_whenever_the_watchdog_stopped_the_command() {
+    let exits_on_sigterm = "trap 'exit 0' TERM; echo $$ >up; while :; do sleep 0.1; done";
+    let starts_background = r#"sh -c 'trap "" TERM; while :; do sleep 0.1; done' & echo $! >background;"#;
+    in_parallel(
+        ["echo $$ >up; exec sleep 30", exits_on_sigterm, &format!("{starts_background} {exits_on_sigterm}")],
+        |script| {
+            let servers = Server::start_some(3);
+            let mut process = start(&servers, "--ttl 5s", script, "up");
+            let command = process.wait_for("up");
+            process.signal(Signal::STOP);
+            // The watchdog sends SIGTERM a sixth of the TTL before the lock expires.
+            assert!(soon(|| !is_running(&command)), "{}", process.err());
+            process.signal(Signal::CONT);
+            let ended = process.wait();
+            assert_eq!(ended.code, 79, "{script}: {ended:?}");
+            let background = process.read("background");
+            assert!(
+                background.is_empty() || !is_running(background.trim()),
+                "the background process is still running: {}",
+                ended.err
+            );
+        },
+    );
+}

@@ -1,0 +1,500 @@
+//! Tests `redlock run` in normal operation, and when it cannot acquire the lock. The tests run shell scripts
+//! under locks on real servers. They check the exit code, the command's environment, the messages on standard
+//! error and the keys on the servers.
+
+use std::{fs, time::Duration};
+
+use redlock_tests::harness::server::{ReservedPort, Server, everywhere};
+use rustix::process::Signal;
+
+use crate::cli::process::{CommandLine, in_parallel, is_extended, soon};
+
+mod tls;
+
+/// A lock token that stands for another client.
+const OTHER_TOKEN: &str = "ffffffffffffffffffffffffffffffff";
+
+fn is_released(servers: &[Server], key: &str) -> bool {
+    servers.iter().all(|server| server.get(key).is_none())
+}
+
+#[test]
+fn exit_code_is_passed_on_and_the_lock_is_released() {
+    let servers = Server::start_some(3);
+    for (script, code) in
+        [("true", 0), ("exit 3", 3), ("exit 255", 255), ("kill -9 $$", 137), ("kill -15 $$", 143)]
+    {
+        let ended = CommandLine::new(&servers, "run x").script(script).finish();
+        assert_eq!((ended.code, ended.err.as_str(), ended.out.as_str()), (code, "", ""), "{script}");
+        assert!(is_released(&servers, "x"), "{script}");
+    }
+}
+
+/// A user who may not run scripts can acquire the lock only on servers that support `DELIFEQ` or `DELEX`. In
+/// the other cases, every server version grants the lock, and only the extension fails.
+#[test]
+fn command_is_not_started_if_the_user_may_not_extend_the_lock() {
+    let server = Server::start();
+    for (denied, options) in
+        [("-@scripting", ""), ("-@scripting", "--at-least 1h"), ("-pexpire", ""), ("-pttl", "")]
+    {
+        server.command::<()>(&["ACL", "SETUSER", "app", "reset", "on", ">secret", "~*", "+@all", denied]);
+        let line = format!("run --node redis://app:secret@{} {options} x", server.address());
+        let ended = CommandLine::without_nodes(&line).script("echo ran").finish();
+        assert_eq!((ended.code, ended.out.as_str()), (78, ""), "{denied} {options}: {}", ended.err);
+        assert!(soon(|| server.get("x").is_none()), "{denied} {options}: the lock was not released");
+    }
+}
+
+#[test]
+fn command_runs_under_the_lock_and_sees_only_a_prefix_of_the_lock_token() {
+    let servers = Server::start_some(3);
+    let script = "env >env; echo end >end; while [ ! -e go ]; do sleep 0.1; done";
+    let line = CommandLine::new(&servers, "run --ttl 5s").arguments(["x", "a name"]);
+    let mut process = line.script(script).start();
+    process.wait_for("end");
+    assert!(soon(|| servers.iter().all(|server| server.get("x").is_some())));
+    let (variables, token) = (process.read("env"), servers[0].get("x").unwrap());
+    assert!(["x", "a name"].iter().all(|name| everywhere(&servers, name, Some(&token))));
+    assert!(servers[0].ttl("x").unwrap() <= Duration::from_secs(5));
+    assert!(variables.contains("REDLOCK_RESOURCES=x\na name\n"), "{variables}");
+    assert!(variables.contains("REDLOCK_TTL_MS=5000\n"), "{variables}");
+    assert!(variables.contains(&format!("REDLOCK_HOLDER={}\n", &token[..8])), "{variables}");
+    assert!(!variables.contains(&token[..9]), "{variables}");
+    fs::write(process.path("go"), "").unwrap();
+    assert_eq!(process.finish().code, 0);
+    assert!(is_released(&servers, "x") && is_released(&servers, "a name"));
+}
+
+#[test]
+fn fenced_command_receives_increasing_fencing_tokens() {
+    let servers = Server::start_some(3);
+    let fencing_token = |arguments: &str| {
+        let line = CommandLine::new(&servers, arguments).variable("REDLOCK_FENCE", "of another lock");
+        let ended = line.script("printf %s \"${REDLOCK_FENCE-none}\"").finish();
+        assert_eq!((ended.code, ended.err.as_str()), (0, ""));
+        ended.out
+    };
+    let [first, second] = [(); 2].map(|()| fencing_token("run --fenced x y").parse::<u64>().unwrap());
+    assert!(first < second, "{first}, {second}");
+    assert_eq!(fencing_token("run x"), "none");
+    let ended = CommandLine::new(&servers, "run --fenced --verbose x").script("true").finish();
+    assert!(ended.err.contains(", with the fencing token "), "{}", ended.err);
+}
+
+#[test]
+fn command_inherits_standard_input_output_and_error() {
+    let servers = Server::start_some(3);
+    let ended =
+        CommandLine::new(&servers, "run --verbose x").input("in\n").script("cat; echo err >&2").finish();
+    assert_eq!((ended.code, ended.out.as_str()), (0, "in\n"));
+    let command_stderr: Vec<&str> = ended.err.lines().filter(|line| !line.starts_with("redlock: ")).collect();
+    assert_eq!(command_stderr, ["err"]);
+    for server in &servers {
+        for verb in ["acquire: granted", "release: removed"] {
+            let line = format!("redlock: {}: {verb}", server.address());
+            assert!(ended.err.contains(&line), "{line} is not in\n{}", ended.err);
+        }
+    }
+    assert!(ended.err.contains(r#"locked "x" in attempt 1"#), "{}", ended.err);
+}
+
+#[test]
+fn nodes_come_from_options_or_the_environment() {
+    let servers = Server::start_some(3);
+    let [a, b, c] = [0, 1, 2].map(|server: usize| servers[server].address());
+    let assert_locks_all_servers = |line: CommandLine| {
+        let mut process = line.script("echo go >go; while [ ! -e end ]; do sleep 0.1; done").start();
+        process.wait_for("go");
+        assert!(soon(|| servers.iter().all(|server| server.get("x").is_some())));
+        fs::write(process.path("end"), "").unwrap();
+        assert_eq!(process.finish().code, 0);
+    };
+    for list in [
+        format!("{a},{b},{c}"),
+        format!(" redis://{a}  {b}, redis://{c}\n"),
+        // A list from a configuration file may contain CRLF line endings, blank lines and comments.
+        format!("{a}\r\n\r\n# another rack\r\n{b},\r\n{c} # the last, one\r\n"),
+    ] {
+        assert_locks_all_servers(CommandLine::without_nodes("run x").variable("REDLOCK_NODES", &list));
+    }
+    let options = format!("run --node {a} --node={b} --node redis://{c}/0 x");
+    assert_locks_all_servers(CommandLine::without_nodes(&options).variable("REDLOCK_NODES", "127.0.0.1:1"));
+}
+
+#[test]
+fn commands_under_the_same_lock_exclude_each_other() {
+    let servers = Server::start_some(3);
+    let shared = tempfile::TempDir::new().unwrap();
+    let script = format!(
+        "cd {}; mkdir held || {{ echo overlap; exit 9; }}; sleep 0.1; echo turn >>turns; rmdir held",
+        shared.path().display()
+    );
+    let processes: Vec<_> = (0..5)
+        .map(|_| CommandLine::new(&servers, "run --retry-delay 50ms x").script(&script).start())
+        .collect();
+    for process in processes {
+        let ended = process.finish();
+        assert_eq!(ended.code, 0, "{ended:?}");
+    }
+    assert_eq!(fs::read_to_string(shared.path().join("turns")).unwrap().lines().count(), 5);
+    assert!(is_released(&servers, "x"));
+}
+
+#[test]
+fn held_lock_gives_the_conflict_exit_code_after_the_wait() {
+    let servers = Server::start_some(3);
+    for server in &servers {
+        server.command::<()>(&["SET", "x", OTHER_TOKEN]);
+    }
+    let ms = Duration::from_millis;
+    for (options, code, min_wait) in [
+        ("--no-wait", 75, ms(0)),
+        ("--wait 0", 75, ms(0)),
+        ("--wait 700ms", 75, ms(400)),
+        ("-n -E 7", 7, ms(0)),
+        ("-n -E 0", 0, ms(0)),
+    ] {
+        let ended = CommandLine::new(&servers, &format!("run {options} x")).script("echo ran").finish();
+        assert_eq!((ended.code, ended.out.as_str()), (code, ""), "{options}");
+        assert!(ended.err.contains(r#""x" is held by another client"#), "{}", ended.err);
+        assert!(ended.took >= min_wait && ended.took < ms(5_000), "{options}: {:?}", ended.took);
+    }
+    let ended = CommandLine::new(&servers, "run --quiet --no-wait x").script("echo ran").finish();
+    assert_eq!((ended.code, ended.err.as_str()), (75, ""));
+    assert!(everywhere(&servers, "x", Some(OTHER_TOKEN)));
+}
+
+/// Servers may stall briefly just when cron starts a job, for example while they save their data or during a
+/// network partition. `--no-wait` only means not to wait for another holder, so the job must still run.
+#[test]
+fn no_wait_tolerates_briefly_unresponsive_servers() {
+    let servers = Server::start_some(3);
+    servers.iter().for_each(Server::pause);
+    let process = CommandLine::new(&servers, "run --verbose --no-wait x").script("echo ran").start();
+    assert!(soon(|| process.err().matches("no answer within").count() >= 2), "{}", process.err());
+    servers.iter().for_each(Server::resume);
+    let ended = process.finish();
+    assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
+}
+
+#[test]
+fn nested_run_on_the_same_names_reports_a_deadlock() {
+    let servers = Server::start_some(3);
+    for wrapper in [r#"exec "$@" -- "$@" -- echo ran"#, r#"exec "$@" -- "$1" run z -- "$@" -- echo ran"#] {
+        let line = CommandLine::new(&servers, "run x y").wrapped_in(wrapper);
+        assert_reports_deadlock(line, r#""x", "y""#);
+    }
+
+    // Here `REDLOCK_HOLDERS` names a run that has ended, and an unrelated client holds the lock. That is not
+    // a deadlock, so `redlock` prints only its usual message about waiting.
+    servers.iter().for_each(|server| server.command::<()>(&["SET", "x", OTHER_TOKEN]));
+    let line = CommandLine::new(&servers, "run x").variable("REDLOCK_HOLDERS", "00112233");
+    let process = line.script("echo ran").start();
+    assert!(soon(|| process.err().ends_with('\n')));
+    assert!(process.err().starts_with("redlock: waiting: "), "{}", process.err());
+}
+
+/// Starts the nested runs in `line`, and asserts that the inner run reports exactly once that an enclosing
+/// run holds the locks `held`. The inner run must keep waiting until it receives SIGTERM.
+fn assert_reports_deadlock(line: CommandLine, held: &str) {
+    let process = line.start();
+    let line = format!(
+        "redlock: deadlock: an enclosing `redlock run` already holds {held}; use another lock name\n"
+    );
+    assert!(soon(|| process.err().contains(&line)), "{}", process.err());
+    process.signal(Signal::TERM);
+    let ended = process.finish();
+    assert_eq!((ended.code, ended.out.as_str()), (143, ""), "{}", ended.err);
+    assert_eq!(ended.err.matches(&line).count(), 1, "{}", ended.err);
+}
+
+#[test]
+fn nested_run_reports_a_deadlock_with_shared_permits_and_any() {
+    let servers = Server::start_some(3);
+    for (outer, inner, held) in [
+        ("--shared a", "a", r#""a""#),
+        ("--permits 1 b", "--permits 1 b", r#""b:permit:1""#),
+        ("--any c", "--any c", r#""c""#),
+    ] {
+        let wrapper = format!("exec \"$@\" run {outer} -- \"$@\" run {inner} -- echo ran");
+        assert_reports_deadlock(CommandLine::new(&servers, "").wrapped_in(&wrapper), held);
+    }
+    // With two permits there is no deadlock, because the inner run can acquire the second permit.
+    let wrapper = r#""$@" run --permits 2 d -- "$@" run --permits 2 d -- echo ran"#;
+    let ended = CommandLine::new(&servers, "").wrapped_in(wrapper).finish();
+    assert_eq!((ended.out.as_str(), ended.err.as_str()), ("ran\n", ""));
+}
+
+/// `redlock` names the holder only after waiting for 5 s, because a shorter wait needs no explanation.
+#[test]
+fn long_wait_names_the_holder_once_unless_quiet() {
+    let servers = Server::start_some(3);
+    let mut holder =
+        CommandLine::new(&servers, "run --note release-7 x").script("echo up >up; sleep 60").start();
+    holder.wait_for("up");
+    let run = |options: &str| {
+        CommandLine::new(&servers, &format!("run {options} --wait 6s x")).script("true").start()
+    };
+    let (waiting, quiet) = (run(""), run("--quiet"));
+    let (waiting, quiet) = (waiting.finish(), quiet.finish());
+    let messages: Vec<&str> = waiting.err.lines().filter(|line| line.contains("waiting: ")).collect();
+    assert!(
+        messages.len() == 1 && messages[0].starts_with("redlock: waiting: \"x\" is held by "),
+        "{}",
+        waiting.err
+    );
+    assert!(messages[0].contains("release-7"), "{}", waiting.err);
+    assert_eq!((quiet.code, quiet.err.as_str()), (75, ""));
+}
+
+#[test]
+fn waiting_run_starts_when_the_lock_expires_despite_a_long_retry_delay() {
+    let servers = Server::start_some(3);
+    servers.iter().for_each(|server| server.command::<()>(&["SET", "x", OTHER_TOKEN]));
+    let process = CommandLine::new(&servers, "run --verbose --retry-delay 1h x").script("echo ran").start();
+    assert!(soon(|| process.err().matches("acquire: refused").count() >= 2), "{}", process.err());
+    servers.iter().for_each(|server| server.command::<()>(&["PEXPIRE", "x", "300"]));
+    let ended = process.finish();
+    assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
+}
+
+#[test]
+fn no_quorum_error_names_each_node() {
+    let mut servers = Server::start_some(3);
+    servers[1].kill();
+    servers[2].kill();
+    for options in ["-n", "--wait 500ms"] {
+        let ended = CommandLine::new(&servers, &format!("run {options} x")).script("echo ran").finish();
+        assert_eq!((ended.code, ended.out.as_str()), (69, ""), "{}", ended.err);
+        assert!(servers.iter().all(|server| ended.err.contains(&server.address())), "{}", ended.err);
+        assert!(ended.err.contains("Connection refused"), "{}", ended.err);
+    }
+    assert!(is_released(&servers[..1], "x"));
+}
+
+#[test]
+fn waiting_run_survives_an_outage_and_reports_it_once() {
+    let mut servers = Server::start_some(3);
+    servers[1].kill();
+    servers[2].kill();
+    let mut process = CommandLine::new(&servers, "run x").script("echo ran").start();
+    assert!(soon(|| process.err().contains("no quorum of servers is available")));
+    assert!(!process.has_ended());
+    servers[1].restart();
+    let ended = process.finish();
+    assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
+    assert_eq!(ended.err.matches("no quorum").count(), 1, "{}", ended.err);
+}
+
+#[test]
+fn closed_idle_connections_are_not_reported_as_failures() {
+    // Try three such servers and one. If `redlock` took a closed connection for a failure, it would report a
+    // lost quorum in the first case, and a failing minority in the second.
+    in_parallel([3, 1], |closing| {
+        let mut servers = Server::start_some_with(closing, &["--timeout", "1"]);
+        servers.extend(Server::start_some(3 - closing));
+        let script = "while [ ! -e go ]; do sleep 0.1; done";
+        let mut process = CommandLine::new(&servers, "run --verbose --ttl 6s x").script(script).start();
+        let closed = || process.err().matches("extend: indeterminate: connection failed").count();
+        assert!(soon(|| closed() >= 2 * closing), "{}", process.err());
+        // Wait until the server has closed the connection again, so that the release also has to reconnect.
+        assert!(soon(|| servers[0].clients().is_empty()), "{}", process.err());
+        fs::write(process.path("go"), "").unwrap();
+        let ended = process.wait();
+        assert_eq!(ended.code, 0, "{}", ended.err);
+        assert!(
+            !ended.err.contains(" of servers is available") && !ended.err.contains("minority"),
+            "{}",
+            ended.err
+        );
+    });
+}
+
+#[test]
+fn nodes_that_refuse_writes_are_reported_once_and_again_on_recovery() {
+    let primary = ReservedPort::new();
+    let port = primary.number().to_string();
+    let cases = [
+        ("OOM", ["CONFIG", "SET", "maxmemory", "1"], ["CONFIG", "SET", "maxmemory", "0"]),
+        (
+            "NOREPLICAS",
+            ["CONFIG", "SET", "min-replicas-to-write", "1"],
+            ["CONFIG", "SET", "min-replicas-to-write", "0"],
+        ),
+        ("READONLY", ["REPLICAOF", "127.0.0.1", &port, ""], ["REPLICAOF", "NO", "ONE", ""]),
+    ];
+    in_parallel(cases, |(error, refuse, accept)| {
+        let servers = Server::start_some(3);
+        let send_to_majority = |words: [&str; 4]| {
+            let words = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>();
+            servers[1..].iter().for_each(|server| server.command::<()>(&words));
+        };
+        send_to_majority(refuse);
+        let mut process = CommandLine::new(&servers, "run x").script("echo ran").start();
+        assert!(
+            soon(|| process.err().contains("no quorum of servers is available")),
+            "{error}: {}",
+            process.err()
+        );
+        let attempts_before = servers[0].calls("set");
+        assert!(soon(|| servers[0].calls("set") >= attempts_before + 4), "{error}: redlock did not retry");
+        assert!(!process.has_ended() && process.err().lines().count() == 1, "{}", process.err());
+        assert!(process.err().contains(error), "{}", process.err());
+        send_to_majority(accept);
+        let ended = process.wait();
+        assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
+        // One server accepts writes before the other, so `redlock` may also warn about a failing minority.
+        // The test therefore counts these two messages instead of comparing the whole output.
+        let recovery_message = "\nredlock: a quorum of servers is available again\n";
+        assert_eq!(ended.err.matches("no quorum of servers is available").count(), 1, "{}", ended.err);
+        assert_eq!(ended.err.matches(recovery_message).count(), 1, "{}", ended.err);
+    });
+}
+
+/// The warning is the same whether the server is down, rejects requests, or never replies. `--quiet`
+/// suppresses the warning.
+#[test]
+fn failing_minority_causes_one_warning_per_run() {
+    in_parallel(["killed", "rejects", "silent", "killed while the command runs"], |fault| {
+        let mut servers = Server::start_some(3);
+        let name = servers[1].address();
+        match fault {
+            "killed" => servers[1].kill(),
+            "rejects" => servers[1].command::<()>(&["CONFIG", "SET", "requirepass", "open-sesame"]),
+            "silent" => servers[1].pause(),
+            _ => {}
+        }
+        // The script sleeps long enough for `redlock` to extend the lock at least once.
+        let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; sleep 4; exit 5";
+        let start = |(options, name)| {
+            let line = CommandLine::new(&servers, &format!("run --ttl 6s {options} {name}"));
+            (options, line.script(script).start())
+        };
+        let mut runs = [("", "x"), ("--verbose", "y"), ("--quiet", "z")].map(start);
+        runs.iter_mut().for_each(|(_, process)| drop(process.wait_for("up")));
+        if fault.contains("while") {
+            servers[1].kill();
+        }
+        runs.iter().for_each(|(_, process)| fs::write(process.path("go"), "").unwrap());
+        for (options, process) in runs {
+            let ended = process.finish();
+            let warnings = ended
+                .err
+                .lines()
+                .filter(|line| line.contains("a minority of the servers"))
+                .collect::<Vec<_>>();
+            let context = format!("{fault}, {options}: {}", ended.err);
+            assert_eq!((ended.code, ended.out.as_str()), (5, ""), "{context}");
+            assert_eq!(warnings.len(), usize::from(options != "--quiet"), "{context}");
+            assert!(
+                warnings.iter().all(|line| line.starts_with("redlock: ") && line.contains(&name)),
+                "{context}"
+            );
+            assert!(options == "--verbose" || ended.err.lines().count() == warnings.len(), "{context}");
+        }
+        if fault == "silent" {
+            servers[1].resume();
+        }
+    });
+}
+
+#[test]
+fn unresponsive_minority_is_reported_even_if_the_command_exits_at_once() {
+    let servers = Server::start_some(3);
+    servers[1].pause();
+    let ended = CommandLine::new(&servers, "run x").script("exit 5").finish();
+    servers[1].resume();
+    assert_eq!(ended.code, 5, "{}", ended.err);
+    let line =
+        format!("redlock: a minority of the servers is failing ({}: no answer yet); ", servers[1].address());
+    assert!(ended.err.starts_with(&line) && ended.err.lines().count() == 1, "{}", ended.err);
+}
+
+#[test]
+fn wrong_password_fails_at_once_and_passwords_are_never_printed() {
+    let servers = [(); 3].map(|()| Server::start_with_password("open-sesame"));
+    let nodes = |password: &str| {
+        let urls = servers.iter().map(|server| format!("redis://:{password}@{}", server.address()));
+        urls.collect::<Vec<_>>().join(",")
+    };
+    let line = |password| {
+        CommandLine::without_nodes("run --verbose x")
+            .variable("REDLOCK_NODES", &nodes(password))
+            .script("echo ran")
+    };
+    let ended = line("wrong-guess").finish();
+    assert_eq!((ended.code, ended.out.as_str()), (78, ""), "{}", ended.err);
+    assert!(!ended.err.contains("wrong-guess"), "{}", ended.err);
+    let ended = line("open-sesame").finish();
+    assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
+    assert!(!ended.err.contains("open-sesame"), "{}", ended.err);
+}
+
+#[test]
+fn lock_is_released_if_the_command_cannot_start() {
+    let servers = Server::start_some(3);
+    for (command, code) in [("./missing", 127), ("./plain", 126)] {
+        let line = CommandLine::new(&servers, "run x").wrapped_in("echo data >plain; \"$@\" -- $COMMAND");
+        let ended = line.variable("COMMAND", command).finish();
+        assert_eq!(ended.code, code, "{}", ended.err);
+        assert!(ended.err.contains(&format!("cannot run {command}: ")), "{}", ended.err);
+        assert!(is_released(&servers, "x"));
+    }
+}
+
+#[test]
+fn oversized_resources_variable_is_omitted_with_a_warning() {
+    let servers = Server::start_some(3);
+    let names = (0..7_000).map(|number| format!("a-name-that-is-a-little-longer-{number}"));
+    let line = CommandLine::new(&servers, "run").variable("REDLOCK_RESOURCES", "inherited").arguments(names);
+    let ended = line.script("echo ${REDLOCK_RESOURCES-none} $REDLOCK_TTL_MS").finish();
+    assert_eq!((ended.code, ended.out.as_str()), (0, "none 30000\n"), "{}", ended.err);
+    assert_eq!(ended.err.matches("REDLOCK_RESOURCES is not set").count(), 1, "{}", ended.err);
+}
+
+#[test]
+fn at_most_stops_the_command_with_exit_code_124() {
+    let servers = Server::start_some(3);
+    let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms x").script("sleep 20").finish();
+    assert_eq!(ended.code, 124, "{}", ended.err);
+    assert!(ended.err.contains("the --at-most time limit was reached"), "{}", ended.err);
+    assert!((500..10_000).contains(&ended.took.as_millis()), "{:?}", ended.took);
+    assert!(is_released(&servers, "x"));
+}
+
+#[test]
+fn command_gets_the_full_kill_after_time_when_at_most_expires() {
+    let servers = Server::start_some(3);
+    let script = "trap 'while [ ! -e go ]; do sleep 0.1; done; echo stored >state; exit 1' TERM; echo up >up; \
+                  while :; do sleep 0.1; done";
+    let line = CommandLine::new(&servers, "run --ttl 6s --at-most 3s --kill-after 1m x");
+    let mut process = line.script(script).start();
+    process.wait_for("up");
+    assert!(soon(|| process.err().contains("the --at-most time limit was reached")));
+    assert!(is_extended(&servers[0]) && is_extended(&servers[0]), "{}", process.err());
+    fs::write(process.path("go"), "").unwrap();
+    let ended = process.wait();
+    assert_eq!((ended.code, process.read("state").as_str()), (124, "stored\n"), "{}", ended.err);
+    assert_eq!(ended.err.matches("--at-most").count(), 1, "{}", ended.err);
+    assert!(is_released(&servers, "x"));
+}
+
+/// A host can reach its process limit when cron jobs pile up. Whichever process or thread fails to start,
+/// `redlock` must print a single line, exit with 71 and leave no lock behind.
+#[test]
+fn process_limit_causes_a_clean_failure_in_own_pid_namespace() {
+    let servers = Server::start_some(3);
+    in_parallel(1..=12, |limit| {
+        let user = 23_400 + limit;
+        let wrapper = format!(
+            "chmod 777 .; exec unshare --pid --fork --kill-child --mount-proc \
+             setpriv --reuid {user} --clear-groups prlimit --nproc={limit} \"$@\""
+        );
+        let line = CommandLine::new(&servers, &format!("run x{limit}")).wrapped_in(&wrapper);
+        let ended = line.script("true").finish();
+        let lines = ended.err.lines().count();
+        assert!((ended.code, lines) == (0, 0) || (ended.code, lines) == (71, 1), "{limit}: {ended:?}");
+        assert!(soon(|| is_released(&servers, &format!("x{limit}"))), "{limit}: {ended:?}");
+    });
+}

@@ -1,0 +1,150 @@
+//! Tests the TLS options of `redlock`: `--cacert`, `--cert` and `--key`. Each test generates its own CA and
+//! certificates, and starts real servers that require a client certificate.
+
+use std::{fs, path::Path};
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use redlock_tests::harness::server::{ReservedPort, Server};
+use tempfile::TempDir;
+
+use crate::cli::process::{CommandLine, soon};
+
+/// Writes a new CA certificate to `folder`, together with a key and a certificate for 127.0.0.1 that the CA
+/// has signed. The servers and the client use the same key and certificate.
+fn write_certificates(folder: &Path) {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "an authority");
+    let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    fs::write(folder.join("ca.pem"), issuer.pem()).unwrap();
+    fs::write(folder.join("own.pem"), params.signed_by(&key, &issuer).unwrap().pem()).unwrap();
+    fs::write(folder.join("own.key"), key.serialize_pem()).unwrap();
+}
+
+/// Starts three TLS servers that require client certificates, which is the default in Redis. Returns the
+/// servers and their TLS addresses.
+fn start([ca, cert, key]: &[String; 3]) -> ([Server; 3], Vec<String>) {
+    let ports = [(); 3].map(|()| ReservedPort::new());
+    let servers = ports.each_ref().map(|port| {
+        let port = port.number().to_string();
+        let options = [["--tls-port", &port], ["--tls-cert-file", cert], ["--tls-key-file", key]];
+        Server::start_with(&[options.concat(), vec!["--tls-ca-cert-file", ca]].concat())
+    });
+    (servers, ports.iter().map(|port| format!("127.0.0.1:{}", port.number())).collect())
+}
+
+/// Returns the paths of the CA certificate, the signed certificate and its key in `folder`.
+fn files(folder: &TempDir) -> [String; 3] {
+    ["ca.pem", "own.pem", "own.key"].map(|name| folder.path().join(name).to_str().unwrap().to_owned())
+}
+
+/// The test replaces the certificate files and closes all connections, so the next extension has to reconnect
+/// with the new certificate. With this TTL and `--kill-after`, a busy machine has nine seconds for the three
+/// handshakes before `redlock` would stop the command.
+#[test]
+fn renewed_certificate_file_is_used_for_new_connections() {
+    let [old, new, in_use] = [(); 3].map(|()| TempDir::new().unwrap());
+    write_certificates(old.path());
+    write_certificates(new.path());
+    let (servers, addresses) = start(&files(&old));
+    let ([ca, ..], [_, cert, key]) = (files(&old), files(&in_use));
+    let install_certificate = |from: &TempDir| {
+        let [_, new_cert, new_key] = files(from);
+        fs::copy(new_cert, &cert).unwrap();
+        fs::copy(new_key, &key).unwrap();
+    };
+    install_certificate(&old);
+    let nodes: Vec<_> = addresses.iter().map(|address| format!("rediss://{address}")).collect();
+    let line = CommandLine::without_nodes(&format!(
+        "run --ttl 15s --kill-after 1s --cacert {ca} --cert {cert} --key {key} x"
+    ));
+    let line = line.variable("REDLOCK_NODES", &nodes.join(","));
+    let mut process = line.script("echo up >up; while [ ! -e go ]; do sleep 0.1; done; echo ran").start();
+    process.wait_for("up");
+    install_certificate(&new);
+    for server in &servers {
+        server.command::<()>(&["CONFIG", "SET", "tls-ca-cert-file", &files(&new)[0]]);
+        server.command::<i64>(&["CLIENT", "KILL", "TYPE", "normal"]);
+    }
+    let extensions = || servers.each_ref().map(|server| server.calls("pexpire"));
+    let before = extensions();
+    assert!(soon(|| extensions().iter().zip(&before).all(|(now, before)| now > before)), "{}", process.err());
+    fs::write(process.path("go"), "").unwrap();
+    let ended = process.finish();
+    assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
+}
+
+#[test]
+fn client_certificate_is_sent_and_bad_tls_options_are_explained() {
+    let folder = TempDir::new().unwrap();
+    write_certificates(folder.path());
+    let certificates = files(&folder);
+    let (servers, addresses) = start(&certificates);
+    let [ca, cert, key] = certificates;
+    let nodes = |scheme: &str| {
+        let nodes = addresses.iter().map(|address| format!("{scheme}{address}"));
+        nodes.collect::<Vec<_>>().join(",")
+    };
+    let run = |options: &str, scheme: &str| {
+        let line =
+            CommandLine::without_nodes(&format!("run {options} x")).variable("REDLOCK_NODES", &nodes(scheme));
+        line.script("echo ran").finish()
+    };
+    let tls_options = format!("--cacert {ca} --cert {cert} --key {key}");
+    let ended = run(&tls_options, "rediss://");
+    // Standard error is not compared, because `redlock` warns if a slow server has not replied yet.
+    assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
+    assert!(servers.iter().filter(|server| server.calls("set") + server.calls("eval") > 0).count() >= 2);
+    let status = || {
+        CommandLine::without_nodes(&format!("status {tls_options}"))
+            .variable("REDLOCK_NODES", &nodes("rediss://"))
+    };
+    // Retry, because on a busy machine connecting may take longer than the default timeout of `status`.
+    assert!(soon(|| status().finish().code == 0));
+
+    let encrypted = folder.path().join("encrypted.key").to_str().unwrap().to_owned();
+    fs::write(&encrypted, ENCRYPTED_KEY).unwrap();
+    // A certificate file may also contain a key. `redlock` must ignore that key, which here is unusable, and
+    // read the file given by `--key`.
+    let cert_with_key = folder.path().join("both.pem").to_str().unwrap().to_owned();
+    fs::write(&cert_with_key, fs::read_to_string(&cert).unwrap() + ENCRYPTED_KEY).unwrap();
+    let ended = run(&format!("--cacert {ca} --cert {cert_with_key} --key {key}"), "rediss://");
+    assert_eq!(ended.code, 0, "{}", ended.err);
+    for (options, scheme, code, message) in [
+        ("", "rediss://", 78, "certificate refused"),
+        (&*format!("--cacert {ca}"), "rediss://", 78, "certificate"),
+        (&*format!("--cert {cert} --key {key}"), "rediss://", 78, "certificate refused"),
+        (&*format!("--cacert {ca}"), "redis://", 64, "rediss://"),
+        (&*format!("--cacert {ca}"), "", 64, "rediss://"),
+        ("--cacert missing.pem", "rediss://", 64, "missing.pem: cannot read the file: No such file"),
+        (&*format!("--cacert {key}"), "rediss://", 64, "contains no CERTIFICATE"),
+        (&*format!("--cert {cert} --key {encrypted}"), "rediss://", 64, "the key is encrypted"),
+        (&*format!("--cert {cert}"), "rediss://", 64, "--key <FILE>"),
+    ] {
+        let ended = run(options, scheme);
+        assert_eq!((ended.code, ended.out.as_str()), (code, ""), "{options}, {scheme}: {}", ended.err);
+        assert!(ended.err.contains(message), "{options}, {scheme}: {}", ended.err);
+    }
+}
+
+#[test]
+fn unreadable_system_certificates_cause_an_error_that_suggests_a_fix() {
+    let folder = TempDir::new().unwrap();
+    write_certificates(folder.path());
+    let (_servers, addresses) = start(&files(&folder));
+    let [ca, cert, key] = files(&folder);
+    let run = |system: &str| {
+        let line = format!("run --cacert {ca} --cert {cert} --key {key} --node rediss://{} x", addresses[0]);
+        CommandLine::without_nodes(&line).variable("SSL_CERT_FILE", system).script("echo ran").finish()
+    };
+    // File permissions do not stop root, but no user can read a file that does not exist.
+    let ended = run("missing.pem");
+    assert!(ended.code == 78 && ended.err.contains("set SSL_CERT_FILE"), "{ended:?}");
+    assert!(ended.err.contains("missing.pem"), "{ended:?}");
+    assert_eq!(run(&ca).out, "ran\n");
+}
+
+const ENCRYPTED_KEY: &str =
+    "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMAA=\n-----END ENCRYPTED PRIVATE KEY-----\n";

@@ -1,0 +1,66 @@
+//! Tests the recipe "Serving waiters in FIFO order" from docs/recipes.md. This file contains a copy of the
+//! recipe's code. The test checks that the copy matches the page, and then that 15 waiters acquire the lock
+//! in the order in which they arrived.
+
+use std::{cell::RefCell, time::Duration};
+
+use futures_util::future::{join, join_all};
+use redlock_core::{Error, KeepAlive, Lock, Redlock};
+use redlock_tests::harness::{Harness, ms, s};
+
+// The test compares everything from here to its own attribute with docs/recipes.md, so edit both together.
+const PLACE_TTL: Duration = Duration::from_secs(5);
+
+/// Waits behind earlier callers, and returns the first place in the queue.
+async fn queue_up(redlock: &Redlock, name: &str, places: u32) -> Result<KeepAlive, Error> {
+    let take = |number| redlock.lock(format!("{name}:place:{number}"), PLACE_TTL).retry_forever();
+    let mut place = take(places).await?.keep_alive();
+    for number in (1..places).rev() {
+        // The assignment releases the previous place only after the next place is held.
+        place = take(number).await?.keep_alive();
+    }
+    Ok(place)
+}
+
+/// Acquires the lock in FIFO order, as long as no more than 16 callers wait.
+async fn lock_in_order(redlock: &Redlock, name: &str, ttl: Duration) -> Result<Lock, Error> {
+    let _first_place = queue_up(redlock, name, 16).await?;
+    redlock.lock(name, ttl).retry_forever().await
+}
+
+#[test]
+fn fifo_recipe_serves_separate_managers_in_order_of_arrival() {
+    let source = include_str!("fifo_recipe.rs");
+    let recipe = &source[source.find("const PLACE_TTL").unwrap()..source.find("#[test]").unwrap()];
+    let page = include_str!("../../../docs/recipes.md");
+    let [page, recipe] = [page, recipe].map(|text| text.split_whitespace().collect::<String>());
+    assert!(page.contains(&recipe), "the recipe in docs/recipes.md differs from the tested code");
+
+    Harness::new(3).test(async |harness| {
+        for node in &harness.nodes {
+            node.delay_requests(ms(1) / 10);
+            node.delay_replies(ms(1) / 10);
+        }
+        let (holder, order) = (harness.redlock(), &RefCell::new(Vec::new()));
+        let held = lock_in_order(&holder, "deploy", s(30)).await.unwrap();
+
+        // Each waiter has its own manager, because calls that share a manager are in FIFO order anyway.
+        let waiters = (1..=15_u64).map(|number| async move {
+            let redlock = harness.redlock();
+            harness.sleep(50 * number).await;
+            let lock = lock_in_order(&redlock, "deploy", s(30)).await.unwrap();
+            order.borrow_mut().push(number);
+            harness.sleep(100).await;
+            lock.unlock().await.unwrap();
+        });
+        // The holder keeps the lock for longer than `PLACE_TTL`, so the waiters stay in order only if their
+        // places in the queue are kept alive.
+        let release = async {
+            harness.sleep(8_000).await;
+            assert!(order.borrow().is_empty());
+            held.unlock().await.unwrap();
+        };
+        join(join_all(waiters), release).await;
+        assert_eq!(*order.borrow(), (1..=15).collect::<Vec<u64>>());
+    });
+}

@@ -1,0 +1,143 @@
+//! The integration tests, which are compiled into one program named `it`.
+//!
+//! Tests of timing and faults run on in-memory nodes in simulated time. Tests use real servers only for
+//! behavior that an in-memory node cannot show. Declare each new test file in this file.
+
+#![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
+#![allow(clippy::future_not_send, reason = "the simulation has one thread")]
+
+mod built;
+
+/// Tests that run the `redlock` command as a process, against real servers.
+mod cli {
+    mod at_least;
+    mod descendants;
+    mod loss;
+    pub(crate) mod process;
+    mod process_tree;
+    mod runs;
+    mod sharing;
+    mod signals;
+    mod status;
+    mod terminal;
+    mod watchdog;
+}
+
+mod conformance;
+
+/// Tests of how the adapters connect, and how they recover from broken connections.
+mod connections {
+    mod cut_network;
+    mod fixed_address;
+    mod fred;
+    mod odd_replies;
+    pub(crate) mod opened;
+    mod plain_tcp;
+    mod reconnecting;
+    mod redis_rs;
+    mod refused;
+    pub(crate) mod requests;
+    mod retransmission;
+    mod stale_commands;
+    mod unresponsive;
+}
+
+mod interop;
+mod links;
+mod modules;
+
+/// Tests on tokio and smol, including runtimes that stall or shut down and threads that exit.
+mod runtimes {
+    mod smol;
+    mod thread_end;
+    mod tokio;
+}
+
+/// Tests of locks on real servers, Clusters and masters that Sentinel monitors.
+mod servers {
+    mod acl;
+    mod cluster;
+    mod conformance;
+    mod duplicate_servers;
+    mod errors;
+    mod faults;
+    mod fencing;
+    mod fred_backlog;
+    mod fred_cluster;
+    mod handover;
+    mod inspecting;
+    mod leader;
+    mod locking;
+    mod names;
+    mod notes;
+    pub(crate) mod ordering;
+    mod queue;
+    mod replicas;
+    mod restart_guard;
+    mod sent_commands;
+    mod sentinel;
+    mod server_info;
+    mod server_list;
+    mod sharing;
+    mod stopped;
+    mod tls;
+    mod urls;
+    mod watching;
+}
+
+/// Tests of timing, ordering and node failures, on in-memory nodes in simulated time.
+mod in_memory {
+    mod assumptions;
+    mod bounds;
+    mod cleanup;
+    mod contention;
+    mod duplicate_servers;
+    mod errors;
+    mod extending;
+    mod fenced_holds;
+    pub(crate) mod fencing;
+    mod fifo_recipe;
+    mod handover;
+    mod keep_alive;
+    mod key_prefix;
+    mod lease_end;
+    mod limits;
+    mod lock_any;
+    mod locking;
+    mod max_attempts;
+    mod memory_backend;
+    mod min_hold;
+    pub(crate) mod notes;
+    pub(crate) mod odd_nodes;
+    mod overload;
+    mod panics;
+    pub(crate) mod queue;
+    mod readers_and_writers;
+    mod releasing;
+    pub(crate) mod restart_guard;
+    mod sharing;
+    mod split_votes;
+    mod turns;
+    mod using;
+    mod waiting;
+    mod watching;
+}
+
+/// Short runs of the stress tests, which also show that those tests can fail.
+mod stress {
+    mod chaos;
+    mod fencing;
+    mod simulation;
+}
+
+/// Tests of spans, events and metrics.
+#[cfg(feature = "telemetry")]
+mod telemetry {
+    mod calls;
+    pub(crate) mod capture;
+    mod flapping;
+    mod gauges;
+    mod limits;
+    mod metrics;
+    mod scrapes;
+}

@@ -1,0 +1,100 @@
+//! Tests the limit on unanswered requests for a node that uses a caller-managed fred client. fred keeps every
+//! unanswered request in memory, so the node must stop sending to an unresponsive server. The tests pause a
+//! server, fill this backlog, and check which requests the node still sends.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlock_core::{Acquire, LockBackend as _, Redlock, Release, Resources, TokioRuntime};
+use redlock_fred::{
+    FredBackend,
+    fred::prelude::{Builder, ClientLike as _, Config, ReconnectPolicy},
+};
+use redlock_tests::{
+    harness::cluster::Cluster,
+    harness::server::{Server, eventually},
+    harness::{ms, s},
+};
+
+/// A TTL that is long enough that no key expires during a test.
+const TTL: Duration = Duration::from_secs(600);
+
+async fn over_a_client(url: &str) -> FredBackend {
+    let mut builder = Builder::from_config(Config::from_url(url).unwrap());
+    let client = builder.set_policy(ReconnectPolicy::new_constant(0, 20)).build().unwrap();
+    client.init().await.unwrap();
+    FredBackend::over(client)
+}
+
+fn manager(node: &FredBackend) -> Redlock {
+    Redlock::builder(TokioRuntime::current()).node(node.clone()).build().unwrap()
+}
+
+/// Sends requests for `key` to a paused server, and lets them time out, until the node refuses to send more.
+async fn fill_backlog(node: &FredBackend, key: &str) {
+    let (key, token) = (Resources::from(key), "0".repeat(40).parse().unwrap());
+    for _ in 0..20 {
+        let replies = join_all((0..600).map(|_| node.release(Release::new(&key, &token, ms(100))))).await;
+        if replies.into_iter().any(|reply| reply.unwrap_err().message().starts_with("request not sent")) {
+            return;
+        }
+    }
+    panic!("the node has passed 12,000 requests to fred without a reply");
+}
+
+#[tokio::test]
+async fn full_backlog_refuses_requests_and_a_refused_release_is_retried() {
+    let server = Server::start();
+    let node = over_a_client(&server.url()).await;
+    let redlock = manager(&node);
+    let lock = redlock.lock("held", TTL).retry_forever().await.unwrap();
+    server.pause();
+    fill_backlog(&node, "other").await;
+
+    let (key, token) = (Resources::from("refused"), "1".repeat(40).parse().unwrap());
+    join_all((0..1_000).map(|_| node.acquire(Acquire::new(&key, &token, TTL, ms(100))))).await;
+    lock.unlock().await.unwrap_err();
+    server.resume();
+
+    assert!(eventually(s(60), || server.get("held").is_none()).await, "the release was not retried");
+    let _lock = redlock.lock("later", TTL).acquire_timeout(s(60)).await.unwrap();
+    assert!(server.calls("set") < 100, "the refused requests were sent");
+}
+
+#[tokio::test]
+async fn full_backlog_is_cleared_when_the_client_reconnects() {
+    let mut server = Server::start();
+    let node = over_a_client(&server.url()).await;
+    server.pause();
+    fill_backlog(&node, "other").await;
+    server.kill();
+    server.restart();
+
+    let _lock = manager(&node).lock("later", TTL).acquire_timeout(s(60)).await.unwrap();
+    assert_sends_all(&node, "other").await;
+}
+
+#[tokio::test]
+async fn full_backlog_of_one_master_leaves_the_other_masters_available() {
+    let cluster = Cluster::start(2, &[]);
+    // Keep the running primary from detecting that the other primary is paused. It would otherwise answer
+    // every request with `CLUSTERDOWN`.
+    for server in &cluster.servers {
+        server.command::<()>(&["CONFIG", "SET", "cluster-node-timeout", "600000"]);
+    }
+    let node = over_a_client(&format!("redis-cluster://{}", cluster.servers[0].address())).await;
+    let stopped = cluster.owner("a");
+    assert_ne!(cluster.owner("b"), stopped);
+    cluster.servers[stopped].pause();
+    fill_backlog(&node, "a").await;
+    assert_sends_all(&node, "b").await;
+}
+
+/// Checks that ten consecutive requests for `key` succeed. One success would prove nothing, because a node
+/// with a full backlog still lets an occasional request through as a probe.
+async fn assert_sends_all(node: &FredBackend, key: &str) {
+    let (key, token) = (Resources::from(key), "0".repeat(40).parse().unwrap());
+    for _ in 0..10 {
+        node.release(Release::new(&key, &token, s(60))).await.unwrap();
+    }
+}

@@ -1,0 +1,241 @@
+//! Tests the restart guard, which `max_ttl` turns on. A server that restarts may have lost keys of locks that
+//! are still valid, so it must not vote until it has been running for `max_ttl`. The client learns the uptime
+//! from a probe, which is a command that reads the server's `INFO`. The tests restart real servers, delay
+//! probes with a proxy, and use fake servers that refuse probes.
+
+use std::{
+    future::IntoFuture as _,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use futures_util::future::join_all;
+use redlock_redis_rs::{BackendErrorKind, Error, LockBackend, RedisBackend, Redlock};
+use redlock_tests::{
+    harness::adapter::Adapter,
+    harness::fake::{self, Fake},
+    harness::proxy::Proxy,
+    harness::server::{Server, eventually, everywhere},
+};
+
+/// The longest TTL, and therefore the time for which a restarted server cannot vote. It has to be a few
+/// seconds, because servers report their uptime in whole seconds and may overstate it by up to one.
+const MAX_TTL: Duration = Duration::from_secs(3);
+const SOON: Duration = Duration::from_secs(10);
+const NODE_TIMEOUT: Duration = Duration::from_millis(500);
+const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
+
+/// Returns the number of nodes that, according to `error`, cannot vote yet because they started too recently.
+fn guarded_nodes(error: &Error) -> usize {
+    error
+        .to_string()
+        .matches("s ago and may have lost earlier locks; it can vote once it has been running for 3000 ms")
+        .count()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_servers_cannot_vote_until_max_ttl_has_passed() {
+    let mut servers = Server::start_some(3);
+    let managers = ADAPTERS.map(|adapter| {
+        adapter.manager(&servers).max_ttl(MAX_TTL).node_timeout(SOON / 10).build().expect("nodes")
+    });
+    // The guard also applies to the first start of a server, so wait until the servers can vote.
+    for redlock in &managers {
+        let lock = redlock.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap();
+        lock.unlock().await.unwrap();
+    }
+    let held = managers[0].lock("held", MAX_TTL).await.unwrap();
+    let restarted = Instant::now();
+    servers[0].restart_empty();
+    servers[1].restart_empty();
+    for redlock in &managers {
+        // The first attempts fail on the broken connections. Retry until an error mentions the guard.
+        let start = Instant::now();
+        let why = loop {
+            let error = redlock.try_lock("a", MAX_TTL).await.unwrap_err();
+            if guarded_nodes(&error) > 0 || start.elapsed() > SOON {
+                break error;
+            }
+        };
+        assert!(matches!(why, Error::NoQuorum(_)) && guarded_nodes(&why) > 0, "{why}");
+        assert!(
+            held.is_valid() || restarted.elapsed() >= MAX_TTL / 2,
+            "the restart took too long to test the guard"
+        );
+    }
+    let locks = managers.iter().map(|redlock| async {
+        let lock = redlock.lock("held", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap();
+        let took = restarted.elapsed();
+        assert!(!held.is_valid() && took >= MAX_TTL, "after {took:?}");
+        lock.unlock().await.unwrap();
+    });
+    join_all(locks).await;
+}
+
+/// Makes five concurrent attempts while the proxy delays all traffic for 90% of the node timeout. A probe may
+/// take only 87.5% of that timeout, so any probe that is sent with these attempts times out.
+async fn attempt_with_late_probe(redlock: &Redlock, proxy: &Proxy) {
+    proxy.hold();
+    let locks = (0..5).map(|name| tokio::spawn(redlock.try_lock(format!("{name}"), MAX_TTL).into_future()));
+    let locks: Vec<_> = locks.collect();
+    tokio::time::sleep(NODE_TIMEOUT * 9 / 10).await;
+    proxy.release();
+    join_all(locks).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_can_still_vote_after_a_probe_times_out() {
+    let server = Server::start();
+    let first = ADAPTERS[0].manager([&server]).max_ttl(MAX_TTL).build().unwrap();
+    first.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap().unlock().await.unwrap();
+    for adapter in ADAPTERS {
+        let proxy = Proxy::to(&server);
+        let redlock = adapter.manager_of([proxy.url()]).max_ttl(MAX_TTL).node_timeout(NODE_TIMEOUT);
+        let redlock = redlock.build().unwrap();
+        attempt_with_late_probe(&redlock, &proxy).await;
+        // The uptime that a connection reports can be off by a second, so this manager may have to wait
+        // although the first manager has already acquired the lock.
+        let lock = redlock.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap();
+        lock.unlock().await.unwrap();
+        assert_eq!(proxy.connections(), 1, "{adapter:?}");
+    }
+}
+
+/// `unknown_uptime_votes` exempts servers that refuse to report their uptime. It must not exempt a server
+/// whose reply to the probe was merely late.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn probe_timeout_does_not_disable_the_restart_guard() {
+    let run = async |adapter: Adapter| {
+        let mut server = Server::start();
+        let proxy = Proxy::to(&server);
+        let [holder, other] = [(); 2].map(|()| {
+            let manager = adapter.manager_of([proxy.url()]).max_ttl(MAX_TTL).node_timeout(NODE_TIMEOUT);
+            manager.unknown_uptime_votes().build().unwrap()
+        });
+        let (start, mut tries) = (Instant::now(), 0);
+        // On a busy machine, the lock may expire before the restart is complete, so that nothing is tested.
+        // Repeat until the second client has made an attempt while the lock was still valid.
+        while tries == 0 {
+            assert!(start.elapsed() < 10 * SOON, "the restart took too long to test the guard");
+            let held = holder.lock("a", MAX_TTL).retry_forever().acquire_timeout(3 * SOON).await.unwrap();
+            server.restart_empty();
+            attempt_with_late_probe(&other, &proxy).await;
+            while held.is_valid() {
+                let second = other.try_lock("a", MAX_TTL).await;
+                assert!(second.is_err() || !held.is_valid(), "{adapter:?}: two clients hold the lock");
+                tries += 1;
+                tokio::time::sleep(NODE_TIMEOUT / 50).await;
+            }
+        }
+        drop(other.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap());
+    };
+    join_all([ADAPTERS, ADAPTERS].concat().into_iter().map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_with_unknown_uptime_votes_only_if_explicitly_allowed() {
+    let servers = Server::start_some(3);
+    let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~*", "+eval", "+get", "+set", "+del"];
+    servers.iter().for_each(|server| server.command::<()>(&user));
+    for adapter in ADAPTERS {
+        let urls = || servers.iter().map(|server| format!("redis://locker:secret@{}", server.address()));
+        let builder = || adapter.manager_of(urls()).max_ttl(MAX_TTL).node_timeout(SOON / 10);
+        let error = builder().build().unwrap().lock("a", MAX_TTL).await.unwrap_err();
+        assert!(matches!(error, Error::Rejected(_)), "{error}");
+        let text = "rejected: cannot determine the server's uptime; grant +info to the Redis user; \
+                    to let the server vote anyway, build the manager with `unknown_uptime_votes()`";
+        assert!(error.to_string().contains(text), "{error}");
+        assert!(
+            eventually(SOON, || everywhere(&servers, "a", None)).await,
+            "the failed call left keys behind"
+        );
+        let permissive = builder().unknown_uptime_votes().build().unwrap();
+        permissive.lock("a", MAX_TTL).await.unwrap().unlock().await.unwrap();
+        assert!(eventually(SOON, || everywhere(&servers, "a", None)).await);
+    }
+}
+
+/// Starts a fake server that refuses `INFO` in scripts, like Redis Enterprise. It replies to a plain `INFO`
+/// with the current value of `uptime`, in seconds.
+fn without_info_in_scripts(uptime: &Arc<AtomicU64>) -> Fake {
+    let uptime = uptime.clone();
+    let say = |text: &str| fake::Reply::say(format!("${}\r\n{text}", text.len()));
+    Fake::start(move |command| match &*command.words[0] {
+        "INFO" => say(&format!("redis_version:7.4\r\nuptime_in_seconds:{}", uptime.load(Ordering::Relaxed))),
+        "EVAL" if !command.is_lock_request() => {
+            say("refused:ERR This Redis command is not allowed from script")
+        }
+        _ => fake::Reply::usual(command),
+    })
+}
+
+/// The proxy in Redis Enterprise keeps client connections open while the server restarts. The client must
+/// therefore notice the restart from the uptime alone, without a broken connection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_behind_a_proxy_is_detected_with_plain_info() {
+    for adapter in ADAPTERS {
+        let uptime = Arc::new(AtomicU64::new(1_000));
+        let server = without_info_in_scripts(&uptime);
+        let builder = adapter.manager_of([server.url()]).max_ttl(MAX_TTL).node_timeout(SOON);
+        let redlock = builder.unknown_uptime_votes().build().unwrap();
+        for _ in 0..3 {
+            redlock.try_lock("a", MAX_TTL).await.unwrap().unlock().await.unwrap();
+        }
+        uptime.store(0, Ordering::Relaxed);
+        let error = redlock.try_lock("a", MAX_TTL).await.unwrap_err();
+        assert_eq!(guarded_nodes(&error), 1, "{adapter:?}: {error}");
+        assert_eq!(server.connections(), 1, "{adapter:?}");
+    }
+}
+
+/// Without `max_ttl` the client does not need the uptime, so it backs off when probes keep failing. Only
+/// redis-rs is tested, because fred cannot connect through a proxy that closes the connection on `INFO`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn probes_back_off_if_a_proxy_disconnects_on_info() {
+    let server = Fake::start(|command| match &*command.words[0] {
+        "INFO" => fake::Reply::Close,
+        "EVAL" if !command.is_lock_request() => fake::Reply::say("$28\r\nrefused:ERR not from scripts"),
+        _ => fake::Reply::usual(command),
+    });
+    let redlock = Adapter::RedisRs.manager_of([server.url()]).node_timeout(SOON).build().unwrap();
+    for _ in 0..50 {
+        redlock.try_lock("a", MAX_TTL).await.unwrap().unlock().await.unwrap();
+    }
+    // Each probe causes a reconnect, so the number of connections shows how often the client probed. The
+    // locks still succeed, because a request that was in flight on a closed connection is sent again.
+    assert!((2..20).contains(&server.connections()), "{}", server.connections());
+}
+
+/// `unknown_uptime_votes` applies only if the server's reply shows that it does not report its uptime. Here
+/// the probe gets an integer, which may be the reply to a different request, so the guard stays on.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unexpected_probe_reply_does_not_disable_the_restart_guard() {
+    for adapter in ADAPTERS {
+        let server = Fake::start(|command| match &*command.words[0] {
+            "EVAL" if !command.is_lock_request() => fake::Reply::say(":1"),
+            _ => fake::Reply::usual(command),
+        });
+        let builder = adapter.manager_of([server.url()]).max_ttl(MAX_TTL).node_timeout(SOON);
+        let redlock = builder.unknown_uptime_votes().build().unwrap();
+        let error = redlock.try_lock("a", MAX_TTL).await.unwrap_err();
+        // The unexpected reply can make the client close the connection before the reply to the lock request
+        // arrives, so either error is possible.
+        let expected = ["uptime is not known yet", "reply discarded"];
+        let error = error.to_string();
+        assert!(expected.iter().any(|text| error.contains(text)), "{adapter:?}: {error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uptime_is_unknown_on_a_caller_managed_connection() {
+    let server = Server::start();
+    let connection = server.connection_without_timeouts().await;
+    let error = RedisBackend::new(connection).uptime().unwrap_err();
+    assert_eq!(error.kind(), BackendErrorKind::Rejected);
+    assert!(error.message().contains("open the node by its URL"), "{error}");
+    // For a node opened by URL the error is only transient, because its first request will probe the server.
+    assert_eq!(Adapter::Fred.open(&server.url()).uptime().unwrap_err().kind(), BackendErrorKind::Transient);
+}

@@ -1,0 +1,75 @@
+//! Checks that `docs/servers.md` correctly lists the commands that each lock operation sends to a server. The
+//! test records the commands with `MONITOR`, formats them as a table row, and looks for that row in the page.
+
+use std::{future::IntoFuture, time::Duration};
+
+use redlock_core::{Lock, LockRequest, Note, Redlock, UnlockOutcome};
+use redlock_tests::harness::server::{Server, manager};
+
+const TTL: Duration = Duration::from_secs(60);
+const SERVER_DOCS: &str = include_str!("../../../docs/servers.md");
+
+/// A function that turns a plain request into a request for a particular kind of lock.
+type Kind = fn(LockRequest) -> LockRequest;
+
+/// Releases the lock and waits for all background requests, because `unlock` returns without waiting for the
+/// note to be removed.
+async fn release(redlock: &Redlock, lock: Lock) {
+    assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
+    redlock.idle().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_sent_to_a_server_match_the_documentation() {
+    let servers = Server::start_some(1);
+    if servers[0].lock_commands() != ["SET", "EVALSHA"] {
+        // The page lists the commands for Redis 7.0, and this server's version needs different ones.
+        return;
+    }
+    let [ours, theirs] = [(); 2].map(|()| manager(&servers).build().unwrap());
+    let mut marker_connection = servers[0].connection().unwrap();
+    let mut monitor = servers[0].monitor();
+    // Returns the commands that the server has received since the previous call. The `ECHO` marks the end of
+    // those commands in the `MONITOR` output.
+    let mut sent = || {
+        redis::cmd("ECHO").arg("so far").exec(&mut marker_connection).unwrap();
+        monitor.until("so far")
+    };
+    let assert_documented = |what: &str, names: &[String]| {
+        let row = format!("| {what} | `{}` |", names.join("`, `"));
+        assert!(SERVER_DOCS.contains(&row), "docs/servers.md has no row {row}");
+    };
+    let kinds: [(&str, Kind); 4] = [
+        ("a lock and its release", |request| request),
+        ("with a fencing token", LockRequest::fenced),
+        ("shared", LockRequest::shared),
+        ("with a note", |request| request.note(Note::of_process("deploy"))),
+    ];
+    // Warm up first. The client sends a script's full text on first use, but the page describes the steady
+    // state, in which scripts are called by their hash.
+    for _ in 0..2 {
+        for (_, kind) in kinds {
+            release(&ours, kind(ours.lock("a", TTL)).await.unwrap()).await;
+        }
+        let mut lock = theirs.lock("a", TTL).await.unwrap();
+        lock.extend(TTL).await.unwrap();
+        release(&theirs, lock).await;
+    }
+    sent();
+    for (what, kind) in kinds {
+        release(&ours, kind(ours.lock("a", TTL)).await.unwrap()).await;
+        assert_documented(what, &sent());
+    }
+    let mut lock = theirs.lock("a", TTL).await.unwrap();
+    sent();
+    lock.extend(TTL).await.unwrap();
+    assert_documented("an extension", &sent());
+    assert!(ours.try_lock("a", TTL).await.is_err());
+    assert_documented("an attempt that is refused", &sent());
+    let waiting = tokio::spawn(ours.lock("a", TTL).retry_forever().into_future());
+    let mut names = monitor.until("\"GET\" \"a\"");
+    names.push("GET".to_owned());
+    assert_documented("a call that begins to wait", &names);
+    release(&theirs, lock).await;
+    release(&ours, waiting.await.unwrap().unwrap()).await;
+}

@@ -1,0 +1,222 @@
+//! Tests semaphores and shared (read-write) locks on real servers. These tests cover what the simulation
+//! cannot show: ACL permissions, the script cache, memory limits, and the extra keys that a shared lock uses.
+//! `{name}:read-locks` lists the readers, and `{name}:read-waits` blocks new readers while a writer waits.
+
+use std::time::Duration;
+
+use redlock_core::{Error, KeepAlive, Redlock};
+use redlock_tests::{
+    harness::adapter::Adapter,
+    harness::server::{ReservedPort, Server, eventually, everywhere},
+};
+
+const TTL: Duration = Duration::from_secs(60);
+const SOON: Duration = Duration::from_secs(10);
+const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
+/// The ACL permissions that `docs/servers.md` lists for shared locks.
+const PERMISSIONS: &str = "+eval +get +set +del +pexpire +pttl +@sortedset ~locks:* ~{locks:*";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn semaphore_limit_holds_when_clients_reach_different_servers() {
+    let (servers, closed_port) = (Server::start_some(3), ReservedPort::new());
+    let mut held = Vec::new();
+    for client in 0..4 {
+        let url = |(position, server): (usize, &Server)| {
+            let is_unreachable = position == client;
+            if is_unreachable { format!("redis://127.0.0.1:{}", closed_port.number()) } else { server.url() }
+        };
+        let redlock = Adapter::RedisRs.manager_of(servers.iter().enumerate().map(url)).build().unwrap();
+        held.extend(redlock.semaphore("exports", 2).lock(TTL).acquire_timeout(SOON / 10).await);
+    }
+    assert_eq!(held.len(), 2);
+}
+
+/// Resets the Redis user `locker` to exactly these permissions on all servers, and returns a manager that
+/// logs in as that user. The change also affects managers from earlier calls.
+async fn manager_with_permissions(adapter: Adapter, servers: &[Server], permissions: &str) -> Redlock {
+    for server in servers {
+        let words: Vec<&str> = permissions.split_whitespace().collect();
+        server.command::<()>(&[&["ACL", "SETUSER", "locker", "reset", "on", ">secret"], &words[..]].concat());
+    }
+    let urls = servers.iter().map(|server| server.url().replace("://", "://locker:secret@"));
+    adapter.manager_of(urls).node_timeout(SOON).retry_delay(SOON / 100).build().unwrap()
+}
+
+/// Acquires three shared locks on `name`, then extends and releases each of them.
+async fn run_three_readers(redlock: &Redlock, name: &str) -> Result<(), Error> {
+    let mut readers = Vec::new();
+    for _ in 0..3 {
+        readers.push(redlock.try_lock(name, TTL).shared().await?);
+    }
+    for mut reader in readers {
+        reader.extend(2 * TTL).await?;
+        reader.unlock().await?;
+    }
+    Ok(())
+}
+
+/// Also checks that a writer can wait for readers with only the permissions for plain locks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_need_exactly_the_documented_permissions() {
+    let servers = Server::start_some(3);
+    for adapter in ADAPTERS {
+        let readers = manager_with_permissions(adapter, &servers, PERMISSIONS).await;
+        run_three_readers(&readers, "locks:a").await.unwrap();
+        let mut reading = readers.lock("locks:index", TTL).shared().await.unwrap();
+        reading.extend(2 * TTL).await.unwrap();
+        let reading = readers.from_parts(&reading.into_parts()).await.unwrap();
+
+        let writers =
+            manager_with_permissions(adapter, &servers, "+eval +get +set +del +pexpire +pttl ~locks:*").await;
+        let waiting = tokio::spawn(writers.lock("locks:index", TTL).retry_forever().into_future());
+        tokio::time::sleep(SOON / 20).await;
+        let readers = manager_with_permissions(adapter, &servers, PERMISSIONS).await;
+        reading.unlock().await.unwrap();
+        waiting.await.unwrap().unwrap().unlock().await.unwrap();
+
+        for missing in PERMISSIONS.split_whitespace().filter(|word| *word != "~locks:*") {
+            manager_with_permissions(adapter, &servers, &PERMISSIONS.replacen(missing, "", 1)).await;
+            // Use a new name for each missing permission. A lock that could not be released stays on the
+            // servers, and could make the next case fail for the wrong reason.
+            let shared = run_three_readers(&readers, &format!("locks:{missing}")).await;
+            assert!(shared.is_err(), "{adapter:?}: {missing} is not needed");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scripts_are_sent_in_full_only_once_and_after_a_flush() {
+    let servers = Server::start_some(3);
+    let redlock = Adapter::RedisRs.manager(&servers).node_timeout(SOON).build().unwrap();
+    let send_all = async || {
+        // Run the scripts for shared and fenced locks once each. The very first request also opens the
+        // connections.
+        let mut reader = redlock.try_lock("index", TTL).shared().await.unwrap();
+        reader.extend(2 * TTL).await.unwrap();
+        reader.unlock().await.unwrap();
+        let mut fenced = redlock.try_lock("jobs", TTL).fenced().await.unwrap();
+        fenced.extend(2 * TTL).await.unwrap();
+        fenced.unlock().await.unwrap();
+        redlock.idle().await;
+    };
+    send_all().await;
+    let eval_calls = || servers.iter().map(|server| server.calls("eval")).sum::<u64>();
+    let before = eval_calls();
+    send_all().await;
+    assert_eq!(eval_calls() == before, servers[0].scripts_can_check_acl());
+
+    servers.iter().for_each(|server| server.command::<()>(&["SCRIPT", "FLUSH"]));
+    send_all().await;
+    assert!(eval_calls() > before);
+    assert!(["index", "jobs"].iter().all(|name| everywhere(&servers, name, None)));
+}
+
+/// Such values also do not block the first reader or a writer. Only a second reader is rejected.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unrelated_values_at_reader_keys_are_never_overwritten() {
+    let servers = Server::start_some(3);
+    for server in &servers {
+        server.command::<()>(&["MSET", "{index}:read-waits", "precious", "{pages}:read-locks", "precious"]);
+    }
+    let redlock = Adapter::RedisRs.manager(&servers).retry_delay(SOON / 100).build().unwrap();
+    let reading = redlock.lock("index", TTL).shared().await.unwrap();
+    assert!(redlock.lock("index", TTL).acquire_timeout(SOON / 10).await.is_err());
+    reading.unlock().await.unwrap();
+
+    // The `read-locks` key is needed only once there are two readers, so the first reader still succeeds.
+    let reading = redlock.lock("pages", TTL).shared().await.unwrap();
+    let second = redlock.try_lock("pages", TTL).shared().await;
+    assert!(matches!(second, Err(Error::Rejected(_))), "{second:?}");
+    reading.unlock().await.unwrap();
+    redlock.lock("pages", TTL).await.unwrap().unlock().await.unwrap();
+    for key in ["{index}:read-waits", "{pages}:read-locks"] {
+        assert!(servers.iter().all(|server| server.get(key).as_deref() == Some("precious")), "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_and_a_waiting_writer_leave_no_keys_behind() {
+    let servers = Server::start_some(3);
+    let redlock = Adapter::RedisRs.manager(&servers).build().unwrap();
+    assert!(redlock.try_lock("index", TTL).shared().await.unwrap().lease().is_valid());
+    let waiting = redlock.lock("index", TTL).retry_forever();
+    let reading = redlock.lock("index", TTL).shared().await.unwrap();
+    let writer = tokio::spawn(waiting.into_future());
+    let held_back = || servers.iter().all(|server| server.get("{index}:read-waits").is_some());
+    assert!(eventually(SOON, held_back).await, "the waiting writer must block new readers");
+    assert!(redlock.try_lock("index", TTL).shared().await.is_err());
+    reading.unlock().await.unwrap();
+    writer.await.unwrap().unwrap().unlock().await.unwrap();
+    let is_empty = |server: &Server| server.command::<u64>(&["DBSIZE"]) == 0;
+    assert!(eventually(SOON, || servers.iter().all(is_empty)).await);
+}
+
+/// With `noeviction`, which the documentation recommends, a server that is out of memory refuses most writes.
+/// It still allows `PEXPIRE`, so plain locks can be extended. Shared locks must be extendable too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_locks_can_be_extended_when_servers_are_out_of_memory() {
+    let servers = Server::start_some(3);
+    let limit =
+        |bytes| servers.iter().for_each(|server| server.command(&["CONFIG", "SET", "maxmemory", bytes]));
+    let redlock = Adapter::RedisRs.manager(&servers).build().unwrap();
+    for readers in [1, 2] {
+        let mut reading = Vec::new();
+        for _ in 0..readers {
+            reading.push(redlock.lock("index", TTL).shared().await.unwrap());
+        }
+        limit("1");
+        let extended = reading[0].extend(2 * TTL).await;
+        limit("0");
+        extended.unwrap_or_else(|error| panic!("{readers} readers: {error}"));
+        for reader in reading {
+            reader.unlock().await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_for_an_exclusive_lock_never_touches_reader_keys() {
+    let servers = Server::start_some(3);
+    let (redlock, other) =
+        (Adapter::RedisRs.manager(&servers).build().unwrap(), Adapter::Fred.manager(&servers));
+    let _held = other.build().unwrap().lock("index", TTL).await.unwrap();
+    let mut monitor = servers[0].monitor();
+    redlock.lock("index", TTL).acquire_timeout(SOON / 5).await.unwrap_err();
+    servers[0].command::<()>(&["ECHO", "so far"]);
+    let commands = monitor.lines_until("so far");
+    assert!(commands.len() > 2, "{commands:?}");
+    assert_eq!(commands.iter().find(|command| command.contains(":read-")), None);
+}
+
+/// The servers restart one by one and lose their keys, while other clients wait for the locks. The locks with
+/// `min_hold` stand for scheduled jobs that must run only once per period.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shared_and_min_hold_locks_survive_a_rolling_restart() {
+    let ttl = Duration::from_secs(3);
+    let mut servers = Server::start_some(3);
+    let redlock = |adapter: Adapter| adapter.manager(&servers).build().unwrap();
+    let mut kept = Vec::new();
+    for adapter in ADAPTERS {
+        let job = format!("job of {adapter:?}");
+        for name in ["index", "index", &job] {
+            let redlock = redlock(adapter);
+            let request = redlock.lock(name, ttl);
+            let request = if name == job { request.min_hold(TTL) } else { request.shared() };
+            kept.push(request.await.unwrap().keep_alive());
+            // Wait until all three servers have the lock. If only two had it, restarting one of them would
+            // leave it without a quorum.
+            redlock.idle().await;
+        }
+    }
+    let others = redlock(Adapter::RedisRs);
+    let names = ["index", "job of RedisRs", "job of Fred"];
+    let waiting = names.map(|name| tokio::spawn(others.lock(name, ttl).retry_forever().into_future()));
+    for server in &mut servers {
+        server.restart_empty();
+        tokio::time::sleep(ttl).await;
+    }
+    let valid: Vec<bool> = kept.iter().map(KeepAlive::is_valid).collect();
+    assert_eq!(valid, [true; 6]);
+    assert!(waiting.iter().all(|call| !call.is_finished()), "a waiter stopped waiting for a held lock");
+    waiting.iter().for_each(tokio::task::JoinHandle::abort);
+}

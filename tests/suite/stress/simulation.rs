@@ -1,0 +1,110 @@
+//! Tests the deterministic simulation, which runs many clients and nodes under random faults. A seed must
+//! always reproduce the same run, and the library must survive every fault that its assumptions allow. Other
+//! tests break those assumptions on purpose, to show that the simulation detects violations. Only a few seeds
+//! run here; `./tests/run` runs many more.
+
+use std::time::Duration;
+
+use redlock_tests::stress::simulation::{
+    Contention, Fault, FaultCounts, Faults, Fencing, Outcome, Run, Summary, Timeline, contend,
+};
+
+#[test]
+fn same_seed_reproduces_the_same_timeline() {
+    let replay = |seed| {
+        let timeline = Timeline::recording();
+        let run = Run { timeline: timeline.clone(), ..Run::new(seed, Faults::survivable()) };
+        let summary = run.run().unwrap();
+        let lines: Vec<String> = timeline.lines().iter().map(ToString::to_string).collect();
+        (summary, lines)
+    };
+    // With the three large seeds, a single release wakes waiters of several resources. The order in which
+    // they wake must be deterministic too.
+    for seed in (0..5).chain([1_394_070_189_043_560, 1_394_070_189_043_607, 1_394_070_189_043_615]) {
+        let (summary, lines) = replay(seed);
+        assert!(lines.len() as u64 > summary.requests, "{} lines", lines.len());
+        assert_eq!((summary, lines), replay(seed));
+    }
+}
+
+#[test]
+fn mutual_exclusion_holds_under_all_survivable_faults() {
+    let mut total = Summary::default();
+    for seed in 0..30 {
+        match Run::new(seed, Faults::survivable()).run() {
+            Ok(summary) => total.add(&summary),
+            Err(violation) => panic!("{violation}"),
+        }
+    }
+    for outcome in Outcome::ALL {
+        assert!(total.outcomes[outcome as usize] > 0, "{outcome:?} never occurred");
+    }
+    let survivable = Faults::survivable();
+    let never_injected: Vec<Fault> =
+        faults_matching(&total.injected, |fault, times| times == 0 && survivable.has(fault));
+    assert!(never_injected.is_empty(), "{never_injected:?} never occurred");
+}
+
+#[test]
+fn fencing_tokens_stay_unique_and_ordered_even_with_two_holders() {
+    let mut total = Summary::default();
+    for seed in 0..30 {
+        match (Run { fencing: Fencing::Always, ..Run::new(seed, Faults::survivable_by_fencing()) }).run() {
+            Ok(summary) => total.add(&summary),
+            Err(violation) => panic!("{violation}"),
+        }
+    }
+    assert!(total.overlaps > 0, "the faults never caused two clients to hold a lock at once");
+    let [one, two, _] = total.round_trips;
+    assert!(one > two && two > 0, "{:?}", total.round_trips);
+}
+
+#[test]
+fn out_of_order_fencing_tokens_are_detected_when_nodes_lose_counters() {
+    let faults = Faults::NONE.with(Fault::Uncount);
+    let run = |seed| Run { fencing: Fencing::Always, ..Run::new(seed, faults) };
+    assert!((0..40).any(|seed| run(seed).run().unwrap().misordered_tokens > 0));
+}
+
+#[test]
+fn synchronized_clocks_keep_most_contended_fenced_locks_to_one_round_trip() {
+    let slow_fraction = |clients, clocks_off| {
+        let duration = Duration::from_secs(1);
+        let [one, two, more] =
+            contend(7, Contention { nodes: 3, clients, max_skew_millis: clocks_off, duration });
+        assert!(one + two + more > 100, "{clients} clients acquired only {one} + {two} + {more} locks");
+        (two + more) as f64 / (one + two + more) as f64
+    };
+    assert!(slow_fraction(1, None) == 0.0 && slow_fraction(1, Some(5)) == 0.0);
+    assert!(slow_fraction(4, Some(0)) < 0.05);
+}
+
+#[test]
+fn two_holders_are_detected_after_data_loss_or_clock_faults() {
+    for fault in [Fault::Forget, Fault::Jump, Fault::FreezeClient] {
+        let faults = Faults::NONE.with(fault);
+        assert!((0..100).any(|seed| Run::new(seed, faults).run().unwrap().overlaps > 0), "{fault}");
+    }
+}
+
+#[test]
+fn restart_guard_prevents_two_holders_when_nodes_restart_empty() {
+    let faults = Faults::survivable().with(Fault::Forget);
+    let run = |seed| Run::new(seed, faults);
+    assert!(
+        (0..30).any(|seed| run(seed).run().unwrap().overlaps > 0),
+        "the fault never caused two holders, even without the restart guard"
+    );
+    let mut total = Summary::default();
+    (0..30).for_each(|seed| total.add(&run(seed).guarded().run().unwrap()));
+    assert_eq!(total.overlaps, 0);
+    assert!(
+        total.injected.times(Fault::Forget) > 20 && total.outcomes[Outcome::Won as usize] > 100,
+        "{total:?}"
+    );
+}
+
+/// Returns the faults that `predicate` accepts, given each fault and the number of times it was injected.
+fn faults_matching(struck: &FaultCounts, predicate: impl Fn(Fault, u64) -> bool) -> Vec<Fault> {
+    Fault::ALL.into_iter().filter(|fault| predicate(*fault, struck.times(*fault))).collect()
+}
