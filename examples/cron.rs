@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn each_tick_runs_exactly_once_despite_clock_skew() {
+    async fn scheduled_job_runs_exactly_once_per_period_despite_clock_skew() {
         let start = Instant::now();
         let runs = Arc::new(Mutex::new(Vec::new()));
         for (replica, redlock) in (0..5).zip(managers::<5>()) {

@@ -44,7 +44,7 @@ async fn work(redlock: &Redlock, message: &LockParts) -> Result<String, Error> {
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
-async fn message_delivered_twice_yields_the_lock_only_once() {
+async fn lock_handed_over_in_a_message_cannot_be_taken_over_twice() {
     let redlock = redlock_examples::connect([]).unwrap();
     let message = handle_request(&redlock).await.unwrap();
     let while_in_transit = redlock.try_lock("account:7", Duration::from_secs(30)).await;

@@ -35,7 +35,7 @@ async fn begin_import(redlock: &Redlock) -> Result<KeepAlive, Error> {
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
-async fn second_import_waits_until_the_first_guard_is_dropped() {
+async fn second_job_waits_until_the_first_drops_its_automatically_extended_lock() {
     let redlock = redlock_examples::connect([]).unwrap();
     let import = begin_import(&redlock).await.unwrap();
     let next = begin_import(&redlock);

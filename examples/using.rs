@@ -40,13 +40,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn report_can_run_for_longer_than_the_ttl() {
+    async fn job_passed_to_the_using_method_can_run_for_longer_than_the_ttl() {
         let redlock = redlock_examples::connect([]).unwrap();
         assert_eq!(redlock.using("nightly-report", TTL, report).await.unwrap(), ROWS);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn report_is_cancelled_when_its_lock_is_lost() {
+    async fn job_passed_to_the_using_method_is_cancelled_when_its_lock_is_lost() {
         let runtime = TokioRuntime::current();
         let nodes = [(); 3].map(|()| MemoryBackend::new(runtime.clone()));
         let redlock = Redlock::builder(runtime).nodes(nodes.clone()).build().unwrap();

@@ -33,7 +33,7 @@ async fn run_scenario(fenced: bool) -> (String, Ending) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_write_overwrites_a_deposit_without_fencing() {
+async fn without_fencing_a_paused_client_overwrites_the_deposit_of_another_client() {
     let (printed, ending) = run_scenario(false).await;
     assert!(ending.deposit_was_lost(), "{ending:?}");
     assert!(!ending.fencing_saved_deposit(), "{ending:?}");

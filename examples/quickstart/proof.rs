@@ -75,25 +75,25 @@ mod tests {
     }
 
     #[test]
-    fn back_to_back_holds_do_not_overlap() {
+    fn back_to_back_lock_holders_do_not_count_as_overlapping() {
         assert_eq!(overlaps(&[]), 0);
         assert_eq!(overlaps(&spans([(0, 10), (10, 20), (25, 30)])), 0);
     }
 
     #[test]
-    fn long_hold_overlaps_every_hold_that_starts_during_it() {
+    fn every_acquisition_while_the_lock_is_still_held_counts_as_an_overlap() {
         assert_eq!(overlaps(&spans([(0, 10), (9, 20), (20, 30)])), 1);
         assert_eq!(overlaps(&spans([(0, 100), (10, 20), (30, 40), (100, 110)])), 2);
     }
 
     #[test]
-    fn proof_ignores_the_order_in_which_holds_were_recorded() {
+    fn mutual_exclusion_check_ignores_the_order_in_which_holders_were_recorded() {
         assert!(Proof::new(&spans([(25, 30), (0, 10), (10, 20)]), 3, 3).is_valid());
         assert!(!Proof::new(&spans([(19, 30), (0, 10), (10, 20)]), 3, 3).is_valid());
     }
 
     #[test]
-    fn proof_fails_on_a_lost_update_or_a_missing_hold() {
+    fn mutual_exclusion_check_fails_on_a_lost_update_or_a_missing_acquisition() {
         let holds = spans([(0, 10), (10, 20)]);
         assert!(!Proof::new(&holds, 1, 2).is_valid());
         assert!(!Proof::new(&holds, 2, 3).is_valid());

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn idle_time_counts_only_while_a_worker_is_waiting() {
+    fn time_between_lock_holders_is_counted_only_while_a_worker_is_waiting() {
         let millis = Duration::from_millis;
         let hold = |requested_at, from, to| Hold {
             worker: 0,

@@ -59,9 +59,10 @@ async fn withdraw(service: SocketAddr, account: u32, amount: &str) -> (u16, Stri
     (status, response)
 }
 
+/// The other withdrawals are told to retry.
 /// Also checks that a withdrawal from another account is not blocked.
 #[tokio::test]
-async fn concurrent_withdrawals_book_one_and_tell_the_rest_to_retry() {
+async fn only_one_of_several_concurrent_withdrawals_from_an_account_succeeds() {
     let service = Service::start(|bank| bank.fraud_check_time = Duration::from_secs(1)).await;
     let address = service.address;
     let (a, b, c, other) = tokio::join!(

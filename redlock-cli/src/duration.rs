@@ -22,7 +22,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_parse_as_plain_seconds_or_with_units() {
+    fn duration_is_parsed_as_a_number_of_seconds_or_with_units() {
         let ms = Duration::from_millis;
         for (text, expected) in
             [("5", ms(5_000)), ("0.25", ms(250)), ("0", ms(0)), ("0s", ms(0)), ("1m 30s", ms(90_000))]

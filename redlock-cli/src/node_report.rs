@@ -289,7 +289,7 @@ mod tests {
 
     /// The restart guard makes a server without persistence safe, so `max_ttl` removes that warning.
     #[test]
-    fn status_warns_about_unknown_role_and_unguarded_lack_of_persistence() {
+    fn node_gets_a_warning_if_its_replication_role_is_unknown_or_it_lacks_persistence() {
         let not_persistent = facts_with(|_, server| server.is_persistent = Some(false));
         assert_eq!(NodeReport::new(not_persistent.clone(), None).warnings.len(), 1);
         assert!(NodeReport::new(not_persistent, Some(MAX_TTL)).is_healthy());

@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn job_keeps_orphaned_members_but_ignores_reused_pids() {
+    fn job_includes_its_orphans_but_not_unrelated_processes_that_reuse_a_pid() {
         let mut tree = tree();
         assert_eq!(members(&mut tree, &[process(10, 2, 1, 5), process(12, 10, 12, 6)]), [10, 12]);
         assert_eq!(members(&mut tree, &[process(12, 1, 12, 6), process(11, 12, 12, 7)]), [12, 11]);

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn option_value_split_by_spaces_is_refused_with_a_valid_correction() {
+    fn error_for_an_option_value_split_by_spaces_shows_the_corrected_command_line() {
         for (line, corrected) in [
             ("run --at-least 10 min job -- ls", "run --at-least 10min job -- ls"),
             ("run job --ttl=10 s -- ls hidden", "run job --ttl=10s -- ls ..."),

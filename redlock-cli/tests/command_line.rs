@@ -212,7 +212,7 @@ fn node_list_warns_only_if_a_comment_hides_a_later_node() {
 }
 
 #[test]
-fn flock_timeout_option_gets_the_suggestion_to_use_wait() {
+fn error_for_the_unknown_timeout_option_suggests_the_wait_option() {
     for line in [&["run", "--timeout", "5", "job", "--", "true"][..], &["run", "--timeout=5", "job", "true"]]
     {
         let stderr = usage_error(line);
@@ -316,7 +316,7 @@ fn missing_double_dash_error_shows_the_corrected_command_line() {
 }
 
 #[test]
-fn other_errors_are_not_reported_as_missing_dashes() {
+fn unknown_options_and_invalid_values_are_not_blamed_on_a_missing_double_dash() {
     for (line, fault) in [
         (&["run", "job", "--verbos"][..], "'--verbos'"),
         (&["run", "-x", "job", "true"], "'-x'"),

@@ -940,7 +940,7 @@ mod tests {
     }
 
     #[test]
-    fn redact_replaces_the_source_only_if_it_contains_the_token() {
+    fn redacting_an_error_replaces_its_source_only_if_that_contains_the_lock_token() {
         let token: Token = "00112233445566778899aabbccddeeff".parse().unwrap();
         let error = |text: String| {
             BackendError::new(BackendErrorKind::Rejected, "no").with_source(std::io::Error::other(text))

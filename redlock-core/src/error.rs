@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn contended_message_shows_holder_note_or_missing_expiry() {
+    fn contention_error_shows_who_holds_the_key_or_that_it_never_expires() {
         let error = |holder, non_expiring_key| {
             let failed = FailedRound { attempts: 1, ..FailedRound::expired() };
             failed.into_acquire_error(&"a".into()).with_refusal(Refusal {

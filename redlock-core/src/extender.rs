@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn new_task_extends_the_locks_of_a_dropped_task() {
+    async fn new_background_task_takes_over_extending_locks_when_the_old_task_is_dropped() {
         let extender = extender();
         let driver = Driver { extender: extender.clone(), has_exited: false };
         extender.state().has_task = true;

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn shortened_timeout_does_not_count_against_the_node() {
+    fn node_is_not_blamed_for_missing_an_unusually_short_timeout() {
         let full =
             |node_timeout: Option<u64>, timeout| settings(node_timeout.map(ms)).is_full_timeout(ms(timeout));
         assert!(full(None, 50) && full(Some(10), 10) && full(Some(500), 50));

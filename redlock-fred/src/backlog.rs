@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_backlog_admits_probes_at_doubling_intervals_in_each_outage() {
+    fn full_backlog_lets_one_request_through_at_doubling_intervals_in_each_outage() {
         let (mut state, start) = (State::default(), Instant::now());
         for outage in [0, 100] {
             (0..LIMIT).for_each(|_| state.add(0));

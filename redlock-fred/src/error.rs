@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_with_openssl_defaults_are_rejected_with_a_remedy() {
+    fn error_for_a_certificate_made_with_openssl_defaults_explains_the_fix() {
         let error =
             classify(Error::new(ErrorKind::IO, "InvalidCertificate(Other(OtherError(CaUsedAsEndEntity)))"));
         assert!(

@@ -653,8 +653,9 @@ mod tests {
         .map(|result| result.map_err(|error| error.kind()))
     }
 
+    /// The test also checks that 1 means success and that 0 means refusal.
     #[tokio::test]
-    async fn zero_refuses_one_grants_and_unexpected_replies_are_indeterminate() {
+    async fn replies_other_than_the_integers_0_and_1_leave_the_outcome_unknown() {
         assert_eq!(outcomes_for_reply(&Value::Int(1)).await, [Ok(true); 3]);
         assert_eq!(outcomes_for_reply(&Value::Int(0)).await, [Ok(false); 3]);
         for reply in [

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn select_error_code_is_recovered_from_its_message() {
+    fn error_code_of_a_failed_select_command_is_recovered_from_its_message() {
         for (line, expected) in [
             (
                 "BUSY Redis is busy running a script. You can only call SCRIPT KILL",
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn unreadable_system_certificates_are_rejected_unless_file_descriptors_ran_out() {
+    fn failure_to_read_system_certificates_is_permanent_unless_file_descriptors_ran_out() {
         for (cause, expected) in [
             ("Permission denied (os error 13)", BackendErrorKind::Rejected),
             ("Too many open files (os error 24)", BackendErrorKind::Indeterminate),
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_with_openssl_defaults_are_rejected_with_a_remedy() {
+    fn error_for_a_certificate_made_with_openssl_defaults_explains_the_fix() {
         for (cause, remedy) in
             [("CaUsedAsEndEntity", "CA:FALSE"), ("UnsupportedCertVersion", "subjectAltName")]
         {

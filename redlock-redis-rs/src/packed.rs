@@ -79,7 +79,7 @@ mod tests {
 
     /// Also checks that a reused buffer contains nothing from its previous command.
     #[test]
-    fn command_pool_is_bounded_and_skips_large_commands() {
+    fn pool_of_reusable_command_buffers_is_bounded_in_count_and_buffer_size() {
         let (pool_size, first) = (|| POOL.with_borrow(Vec::len), release("a").command.get_packed_command());
         release(&"x".repeat(BUFFER_BYTES)).recycle();
         assert_eq!(pool_size(), 0);

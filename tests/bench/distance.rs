@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relay_delays_each_write_independently_in_both_directions() {
+    fn latency_proxy_delays_each_message_independently_in_both_directions() {
         let (server, one_way) = (Server::start(), Duration::from_secs(1));
         let url = delayed_url(&server, one_way);
         let mut stream = TcpStream::connect(url.trim_start_matches("redis://")).unwrap();

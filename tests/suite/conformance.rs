@@ -37,7 +37,7 @@ fn defect(description: &str) -> &'static Defect {
 /// Also verifies that the backend passes when it has no defect, and that `DEFECTS` has at least one defect
 /// for every check in the suite.
 #[test]
-fn every_defect_is_detected_by_its_check_with_the_right_clause() {
+fn every_deliberate_backend_defect_is_reported_with_the_rule_that_it_breaks() {
     let is_missed = |defect: &&Defect| {
         let reported = run_check_for(defect).map(|violation| (violation.clause(), violation.check()));
         reported != Some((defect.clause, defect.check))
@@ -92,7 +92,7 @@ fn report_lists_missing_protections_first_and_groups_skipped_checks() {
 }
 
 #[test]
-fn boxed_backend_supports_the_same_features() {
+fn boxed_backend_supports_the_same_features_as_the_unboxed_backend() {
     Harness::new(1).test(async |harness| {
         let (node, runtime) = (&harness.nodes[0], &harness.runtime);
         let boxed: Box<dyn LockBackend> = Box::new(node.clone());
@@ -158,7 +158,7 @@ fn ordering_violation_marks_the_request_with_the_wrong_reply() {
 }
 
 #[test]
-fn suite_futures_are_send() {
+fn futures_of_the_conformance_suite_implement_the_send_trait() {
     fn assert_send<T: Send>(_: T) {}
     let harness = Harness::new(1);
     let suite = Suite::new(&harness.nodes[0], &harness.runtime);

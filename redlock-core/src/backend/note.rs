@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn process_note_contains_host_pid_and_text_when_available() {
+    fn note_describing_a_process_has_its_pid_and_any_hostname_and_text() {
         assert_eq!(describe_process(Some("build-3"), 42, "nightly report"), "build-3 pid 42: nightly report");
         assert_eq!(describe_process(None, 42, "nightly report"), "pid 42: nightly report");
         assert_eq!(describe_process(Some("build-3"), 42, ""), "build-3 pid 42");

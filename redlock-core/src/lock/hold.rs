@@ -154,8 +154,9 @@ mod tests {
         assert_eq!(result, Err(InvalidRequest::MinHoldTooLong { min_hold, max_hold }));
     }
 
+    /// The test also checks that the lock's validity ends no later than the maximum hold time.
     #[test]
-    fn hold_limits_count_down_and_max_hold_caps_validity() {
+    fn minimum_and_maximum_hold_times_count_down_as_time_passes() {
         let start = IdleRuntime::default().now();
         let until = limits(s(3), Some(s(5))).starting_at(start).unwrap();
         assert_eq!(until.remaining(start + s(1)), limits(s(2), Some(s(4))));

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_complete_whether_started_before_or_after_set() {
+    fn waiting_completes_whether_it_starts_before_or_after_the_latch_is_set() {
         let mut cx = Context::from_waker(Waker::noop());
         let latch = Latch::default();
         let mut early = [latch.wait(), latch.wait()];

@@ -161,7 +161,7 @@ mod tests {
         /// Applies random operations to both `Keys` and a plain map without an expiry index, and checks that
         /// the two agree after every step.
         #[test]
-        fn random_operations_match_a_plain_map(
+        fn key_store_behaves_like_a_btree_map_under_random_operations(
             steps in prop::collection::vec((0..5_u8, 0..4_u8, 1..20_u64, 0..3_u64), 1..60),
         ) {
             let (mut keys, mut model, mut now) = (Keys::default(), BTreeMap::new(), 0);

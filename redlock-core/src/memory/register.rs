@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn get_does_not_record_a_fencing_token() {
+    fn get_method_does_not_record_a_fencing_token() {
         let register = FencedRegister::<u32>::default();
         assert_eq!((register.get(), register.highest()), (0, None));
         assert_eq!(register.write(token(1), 1), Ok(()));

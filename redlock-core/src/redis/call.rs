@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn grant_that_arrives_after_a_reconnection_probes_the_new_server() {
+    async fn server_is_identified_again_when_a_successful_reply_arrives_after_a_reconnection() {
         let (next_id, send_late_reply) = (AtomicU8::new(1), Arc::new(Notify::new()));
         let notify = send_late_reply.clone();
         let connect = move || {

@@ -556,7 +556,7 @@ mod tests {
 
     /// The test also checks that the counters' TTL is omitted if the counters never expire.
     #[test]
-    fn fenced_commands_list_counter_keys_after_lock_keys() {
+    fn fencing_counter_keys_follow_the_lock_keys_in_command_arguments() {
         let token: Token = "0123456789".repeat(4).parse().unwrap();
         let (one, two, fence) = ("a".into(), ["a", "{b}"].into(), NonZeroU64::new(7).unwrap());
         let fenced = |resources, counter_ttl| {
@@ -584,7 +584,7 @@ mod tests {
 
     /// The test also checks that the note's text is the last argument, and is omitted to remove the note.
     #[test]
-    fn note_commands_list_note_keys_after_lock_keys() {
+    fn keys_that_store_notes_follow_the_lock_keys_in_command_arguments() {
         let token: Token = "0123456789".repeat(4).parse().unwrap();
         let two = ["a", "{b}c"].into();
         let annotate = |note| argument_strings(Command::annotate(&Annotate::new(&two, &token, note, SECOND)));

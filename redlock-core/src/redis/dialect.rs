@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn denied_script_makes_the_next_acquire_use_native_commands() {
+    async fn next_acquire_uses_the_set_command_after_a_script_is_denied() {
         for (removal, command_count) in [("DELIFEQ", 2), ("DELEX", 3)] {
             let node = FakeNode::allowing(&["SET", removal]);
             let commands = &["EVAL", "DELIFEQ", "DELEX"][..command_count];

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_of_a_probe_reply_is_parsed() {
+    fn every_field_of_the_server_details_reply_is_parsed() {
         let (asked, answered) = (now(), now() + s(1));
         let reply = format!(
             "\nrun_id:{ID}\nuptime_in_seconds:61\nredis_version:7.0.15\nserver_time_usec:1700000000000001\n\

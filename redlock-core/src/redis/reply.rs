@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_one_and_zero_are_valid_votes() {
+    fn only_the_integers_0_and_1_are_valid_votes() {
         assert_eq!(Reply::Number(1).vote().ok(), Some(AcquireReply::Granted));
         assert_eq!(Reply::Number(0).vote().ok(), Some(AcquireReply::Refused));
         for reply in
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn native_acquire_is_granted_if_key_was_free_or_held_the_same_token() {
+    fn acquire_without_scripts_succeeds_if_the_key_was_free_or_had_the_same_token() {
         let token: Token = "0123456789".repeat(4).parse().unwrap();
         let held = |value: &[u8]| Ok(AcquireReply::HeldBy(HolderPrefix::of(value)));
         for (reply, expected) in [
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn fenced_reply_must_be_zero_or_a_counter_in_range() {
+    fn reply_to_a_fencing_request_must_be_zero_or_a_counter_in_range() {
         let read = |number| Reply::Number(number).fenced().map_err(|error| error.kind());
         let granted = |counter| Ok(FencedReply::Granted { counter: NonZeroU64::new(counter).unwrap() });
         assert_eq!(read(0), Ok(FencedReply::Refused));

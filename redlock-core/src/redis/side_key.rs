@@ -167,7 +167,7 @@ mod tests {
     /// Names that contain a `}` but have no valid hash tag are a documented exception, so the test skips
     /// them.
     #[test]
-    fn side_keys_are_in_the_same_cluster_slot_as_their_resource() {
+    fn auxiliary_keys_are_in_the_same_cluster_slot_as_their_lock_key() {
         let has_tag = |name: &str| {
             name.split_once('{')
                 .and_then(|(_, after_open)| after_open.split_once('}'))
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn side_keys_never_collide_with_each_other_or_their_resource() {
+    fn auxiliary_keys_never_collide_with_each_other_or_their_lock_key() {
         let mut keys: HashMap<String, (String, SideKind)> = HashMap::new();
         // Also test resource names that end like a side key, because they are the most likely to collide.
         let suffixes = KINDS.into_iter().flat_map(|kind| {

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_counts_as_free_only_if_get_returns_nil() {
+    fn key_counts_as_free_only_if_the_get_command_returns_nil() {
         let error = |line: &str| Value::Error(line.to_owned());
         for (reply, expected) in [
             (Value::Nil, Ok(true)),

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn only_eager_watches_end_on_an_invalidation_alone() {
+    fn invalidation_ends_a_watch_without_rereading_the_key_only_if_the_watch_opted_in() {
         let mut keys = WatchedKeys::default();
         keys.add(&"a".into(), true, 1);
         assert_eq!(keys.invalidate("a"), [], "a key that was never read must not end the watch");
@@ -335,8 +335,9 @@ mod tests {
         assert!(keys.is_empty() && keys.keys.is_empty() && keys.unread.is_empty());
     }
 
+    /// This holds even for an eager watch, and also while the other key is still being read.
     #[test]
-    fn eager_watch_waits_while_another_key_is_held_or_being_read() {
+    fn invalidating_one_key_does_not_end_a_watch_while_its_other_key_is_held() {
         let mut keys = WatchedKeys::default();
         keys.add(&["a", "b"].into(), true, 1);
         unread(&mut keys);

@@ -292,8 +292,9 @@ mod tests {
         );
     }
 
+    /// The test also checks that the stalled task gets no more work when it resumes.
     #[test]
-    fn stalled_reaper_is_replaced_and_exits_when_it_resumes() {
+    fn stalled_task_that_retries_releases_is_replaced_by_a_new_task() {
         let (mut queue, mut pending_releases) = (Queue::default(), pending_releases());
         let mut next = || pending_releases.next().unwrap();
         let start = next().due;
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn exiting_reaper_does_not_unregister_its_successor() {
+    fn exiting_cleanup_task_does_not_unregister_its_successor() {
         let (mut queue, mut pending_releases) = (Queue::default(), pending_releases());
         let (served, next) = (pending_releases.next().unwrap(), pending_releases.next().unwrap());
         let replied = served.due + Duration::from_secs(1);

@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn restart_guard_makes_a_server_without_persistence_count_as_safe() {
+    fn server_without_persistence_counts_as_safe_if_recently_restarted_servers_cannot_vote() {
         let forgets = ServerInfo { is_persistent: Some(false), ..safe() };
         assert!(with_safe_servers_only().check(|| Ok(MAX_TTL), Some(&forgets)).is_err());
         let both = Admission { safe_servers_only: true, ..with_restart_guard() };

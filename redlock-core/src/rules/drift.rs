@@ -159,7 +159,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ttl_for_gives_the_requested_validity_plus_at_most_2_ms(nanos in 1..MAX_TTL.as_nanos() as u64 / 2, factor in 0.0..0.4_f64) {
+        fn computed_ttl_gives_the_requested_validity_plus_at_most_2_ms(nanos in 1..MAX_TTL.as_nanos() as u64 / 2, factor in 0.0..0.4_f64) {
             let drift = Drift::new(factor).unwrap();
             let longest = Ttl::new(MAX_TTL, drift).unwrap();
             let validity = Duration::from_nanos(nanos);

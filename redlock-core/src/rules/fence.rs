@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn grant_increments_the_counter_or_adopts_a_higher_proposal() {
+    fn counter_is_incremented_or_jumps_to_the_client_clock_if_that_is_higher() {
         assert_eq!(next_counter(0, 0), Some(number(1)));
         assert_eq!(next_counter(7, 0), Some(number(8)));
         assert_eq!(next_counter(7, 7), Some(number(8)));
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn proposed_token_is_capped_one_second_ahead_of_the_node_clock() {
+    fn token_from_the_client_clock_is_capped_one_second_ahead_of_the_node_clock() {
         assert_eq!(cap_proposal(5, 10), 5);
         assert_eq!(cap_proposal(1_000_010, 10), 1_000_010);
         assert_eq!(cap_proposal(1_000_011, 10), 1_000_010);
@@ -255,7 +255,7 @@ mod tests {
 
     /// The test also checks that every other result is reported as early as possible.
     #[test]
-    fn counter_raise_succeeds_once_a_quorum_returns_the_exact_number() {
+    fn raising_the_counters_succeeds_once_a_quorum_returns_exactly_the_requested_number() {
         for nodes in 1..=5 {
             for_each_reply_sequence(nodes, |sequence, tallies| {
                 for (replied, tally) in tallies.iter().enumerate() {
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn later_replies_do_not_change_a_finished_counter_raise() {
+    fn later_replies_do_not_change_the_final_result_of_raising_the_counters() {
         for_each_reply_sequence(4, |sequence, tallies| {
             for pair in tallies.windows(2) {
                 let before = pair[0].decision();
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_counter_raise_uses_a_higher_number() {
+    fn next_attempt_to_raise_the_counters_uses_a_higher_number() {
         for_each_reply_sequence(4, |sequence, tallies| {
             for tally in tallies {
                 if let RaiseDecision::Again(next) = tally.decision() {

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn round_stops_waiting_according_to_its_patience() {
+    fn waiting_for_remaining_votes_depends_on_whether_the_request_can_be_retried() {
         use Vote::{Failed, No, Rejected, Yes};
 
         let patiences = [

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn extensions_use_the_whole_ttl_until_the_maximum_hold_has_passed() {
+    fn extensions_use_the_whole_ttl_until_the_maximum_hold_time_has_passed() {
         let start = some_instant();
         assert_eq!(renewal(None).ttl(start).map(Ttl::get), Some(seconds(30)));
         let renewal = renewal(Some(start + seconds(100)));

@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn current_returns_the_runtime_of_the_caller() {
+    fn current_function_returns_the_runtime_of_the_caller() {
         let tokio = Builder::new_current_thread().enable_time().build().unwrap();
         let id = tokio.block_on(async { TokioRuntime::current().handle.id() });
         assert_eq!(id, tokio.handle().id());

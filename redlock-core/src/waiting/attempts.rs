@@ -362,7 +362,7 @@ mod tests {
     /// Also checks that only the first attempt may run past the deadline, and that a huge retry delay is
     /// capped.
     #[test]
-    fn time_reserved_for_the_last_attempt_follows_earlier_attempts() {
+    fn time_reserved_for_the_last_attempt_depends_on_how_long_earlier_attempts_took() {
         for (rounds, last) in [(&[][..], 750), (&[20, 30, 1], 950), (&[100, 40], 850), (&[200], 750)] {
             let policy = policy(None, u64::MAX, Some(1_000));
             let mut attempts = Attempts::new(at(0), &policy, ms(500));

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn local_deadline_converts_to_the_earliest_matching_true_time() {
+    fn deadline_on_a_drifting_clock_is_due_as_soon_as_that_clock_reaches_it() {
         let hours = |hours: u64| Duration::from_secs(3_600 * hours);
         for drift_ppm in [-4_500, -1, 0, 1, 4_500] {
             let ahead = Duration::from_millis(7);

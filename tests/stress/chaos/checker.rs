@@ -283,21 +283,21 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_holds_are_not_a_violation() {
+    fn clients_that_hold_the_lock_one_after_another_are_not_a_violation() {
         let verdict = checked(&[hold(1, 0, 100, 50, 40, 0), hold(2, 51, 150, 140, 60, 1)], 2);
         assert_eq!(verdict.violations, []);
         assert_eq!((verdict.holds, verdict.writes, verdict.late), (2, 2, 0));
     }
 
     #[test]
-    fn simultaneous_holds_are_reported_as_an_overlap() {
+    fn clients_that_hold_the_lock_at_once_are_reported_as_an_overlap() {
         let verdict = checked(&[hold(1, 0, 100, 90, 40, 0), hold(2, 60, 150, 140, 95, 1)], 2);
         let overlap = Violation::Overlap { resource: 0, holds: [1, 2], by: ms(30) };
         assert_eq!(verdict.violations, [overlap]);
     }
 
     #[test]
-    fn every_overlap_with_a_long_hold_is_reported() {
+    fn every_acquisition_while_another_client_still_holds_the_lock_is_reported() {
         let holds =
             [hold(1, 0, 900, 900, 10, 0), hold(2, 100, 150, 140, 110, 1), hold(3, 300, 400, 390, 310, 2)];
         assert_eq!(checked(&holds, 3).violations.len(), 2);
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_final_record_value_is_a_violation() {
+    fn wrong_final_value_of_the_data_protected_by_the_lock_is_a_violation() {
         let verdict = checked(&[hold(1, 0, 100, 50, 40, 0)], 0);
         assert_eq!(verdict.violations, [Violation::Record { resource: 0, found: 0, expected: 1 }]);
     }
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn late_write_does_not_hide_an_earlier_lost_update() {
+    fn write_after_the_lock_expired_does_not_hide_an_earlier_lost_update() {
         let holds = [hold(1, 0, 100, 50, 40, 0), hold(2, 51, 99, 90, 60, 0), hold(3, 100, 110, 300, 290, 1)];
         assert_eq!(checked(&holds, 2).violations.len(), 1);
     }

@@ -24,8 +24,9 @@ fn count_runs(shared: &tempfile::TempDir) -> usize {
     std::fs::read_to_string(shared.path().join("runs")).unwrap_or_default().lines().count()
 }
 
+/// The run that executes the job also passes on the job's exit code.
 #[test]
-fn short_job_runs_once_per_period_and_keeps_its_exit_code() {
+fn short_job_is_not_run_again_within_the_minimum_hold_time() {
     in_parallel([(0, 0), (3, 1)], |(code, down)| {
         let mut servers = Server::start_some(3);
         servers.truncate(3 - down);
@@ -82,7 +83,7 @@ fn verbose_output_says_whether_the_lock_was_kept_or_released() {
 }
 
 #[test]
-fn lock_is_kept_if_the_command_is_stopped_but_released_if_it_cannot_start() {
+fn minimum_hold_time_applies_to_a_stopped_command_unless_it_never_started() {
     let servers = Server::start_some(3);
     let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms --at-least 1m x").script("sleep 20");
     let ended = ended.finish();

@@ -129,8 +129,9 @@ fn descendant_orphaned_by_sigterm_is_stopped_when_redlock_is_killed() {
     });
 }
 
+/// `redlock` also reports the daemon's PID, unless `redlock` itself was killed.
 #[test]
-fn daemon_keeps_running_and_its_pid_is_reported() {
+fn daemon_started_by_the_command_keeps_running_when_the_command_is_stopped() {
     let servers = Server::start_some(3);
     in_parallel(STOP_CAUSES.into_iter().zip(["x", "y", "z"]), |(cause, name)| {
         let (mut process, descendant) = start(&servers, name, DAEMON_SCRIPT);

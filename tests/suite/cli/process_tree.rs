@@ -155,7 +155,7 @@ fn start_job(servers: &[Server], name: &str, ending: Ending, thread: &Path) -> P
 }
 
 #[test]
-fn every_ending_stops_the_documented_processes() {
+fn each_way_that_a_run_can_end_stops_exactly_the_documented_processes() {
     let (servers, folder) = (Server::start_some(3), TempDir::new().unwrap());
     fs::write(folder.path().join("thread.c"), THREAD_SOURCE).unwrap();
     let compiled =
@@ -226,7 +226,7 @@ fn command_crash_kills_children_that_ignore_sigterm() {
 }
 
 #[test]
-fn child_that_handles_a_forwarded_signal_gets_kill_after_to_finish() {
+fn child_that_handles_a_forwarded_signal_gets_a_grace_period_to_finish() {
     let script = r#"
 sh -c 'trap : HUP; echo $$ >other; until [ -e go ]; do sleep 0.1; done; echo done >done'; true"#;
     in_parallel([("1m", "done\n"), ("300ms", "")], |(kill_after, done)| {
@@ -244,7 +244,7 @@ sh -c 'trap : HUP; echo $$ >other; until [ -e go ]; do sleep 0.1; done; echo don
 }
 
 #[test]
-fn daemon_started_after_a_reload_signal_keeps_running() {
+fn daemon_that_the_command_starts_after_handling_sighup_keeps_running() {
     let servers = Server::start_some(3);
     let script = r#"
 trap 'reloaded=yes' HUP; echo $$ >other
@@ -274,7 +274,7 @@ fn watchdog_stops_the_job_when_standard_error_is_a_full_pipe() {
 /// The watchdog's SIGTERM ends the command, which orphans a child in another session. `redlock` would take
 /// that child for a daemon, so it must let the watchdog finish instead of dismissing it.
 #[test]
-fn watchdog_finishes_killing_orphans_even_if_redlock_resumes() {
+fn watchdog_finishes_killing_orphans_when_a_suspended_redlock_process_is_resumed() {
     let servers = Server::start_some(3);
     let script = r#"echo $$ >up; setsid sh -c 'trap "" TERM; echo $$ >other; exec sleep 100' & wait"#;
     let (mut process, session) = start(&servers, "--ttl 9s", script);
@@ -289,7 +289,7 @@ fn watchdog_finishes_killing_orphans_even_if_redlock_resumes() {
 /// time. The test counts the watchdog's `read` calls instead of measuring time. It runs in a PID namespace so
 /// that the processes of other tests do not add to the count.
 #[test]
-fn watchdog_does_not_rescan_proc_for_each_group_in_own_pid_namespace() {
+fn watchdog_does_not_rescan_procfs_for_each_process_group_in_own_pid_namespace() {
     let servers = Server::start_some(3);
     let wrapper =
         r#"exec unshare --pid --fork --kill-child --mount-proc sh -c '"$@" & exec sleep 60' sh "$@""#;
@@ -308,7 +308,7 @@ grep syscr /proc/$watchdog/io >reads"#;
 
 /// Without `--mount-proc`, `/proc` still shows the outer PID namespace, whose PIDs `redlock` must not use.
 #[test]
-fn proc_of_another_namespace_is_ignored_in_own_pid_namespace() {
+fn procfs_of_the_parent_namespace_is_ignored_in_own_pid_namespace() {
     let servers = Server::start_some(3);
     let line =
         CommandLine::new(&servers, "run x").wrapped_in(r#"exec unshare --pid --fork --kill-child "$@""#);

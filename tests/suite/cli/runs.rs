@@ -142,7 +142,7 @@ fn commands_under_the_same_lock_exclude_each_other() {
 }
 
 #[test]
-fn held_lock_gives_the_conflict_exit_code_after_the_wait() {
+fn run_exits_with_75_by_default_if_another_client_keeps_holding_the_lock() {
     let servers = Server::start_some(3);
     for server in &servers {
         server.command::<()>(&["SET", "x", OTHER_TOKEN]);
@@ -168,7 +168,7 @@ fn held_lock_gives_the_conflict_exit_code_after_the_wait() {
 /// Servers may stall briefly just when cron starts a job, for example while they save their data or during a
 /// network partition. `--no-wait` only means not to wait for another holder, so the job must still run.
 #[test]
-fn no_wait_tolerates_briefly_unresponsive_servers() {
+fn no_wait_option_tolerates_briefly_unresponsive_servers() {
     let servers = Server::start_some(3);
     servers.iter().for_each(Server::pause);
     let process = CommandLine::new(&servers, "run --verbose --no-wait x").script("echo ran").start();
@@ -179,7 +179,7 @@ fn no_wait_tolerates_briefly_unresponsive_servers() {
 }
 
 #[test]
-fn nested_run_on_the_same_names_reports_a_deadlock() {
+fn nested_run_that_needs_the_locks_of_the_outer_run_reports_a_deadlock() {
     let servers = Server::start_some(3);
     for wrapper in [r#"exec "$@" -- "$@" -- echo ran"#, r#"exec "$@" -- "$1" run z -- "$@" -- echo ran"#] {
         let line = CommandLine::new(&servers, "run x y").wrapped_in(wrapper);
@@ -210,7 +210,7 @@ fn assert_reports_deadlock(line: CommandLine, held: &str) {
 }
 
 #[test]
-fn nested_run_reports_a_deadlock_with_shared_permits_and_any() {
+fn nested_run_reports_a_deadlock_on_read_locks_semaphores_and_resource_pools() {
     let servers = Server::start_some(3);
     for (outer, inner, held) in [
         ("--shared a", "a", r#""a""#),
@@ -228,7 +228,7 @@ fn nested_run_reports_a_deadlock_with_shared_permits_and_any() {
 
 /// `redlock` names the holder only after waiting for 5 s, because a shorter wait needs no explanation.
 #[test]
-fn long_wait_names_the_holder_once_unless_quiet() {
+fn lock_holder_is_printed_once_during_a_long_wait_except_in_quiet_mode() {
     let servers = Server::start_some(3);
     let mut holder =
         CommandLine::new(&servers, "run --note release-7 x").script("echo up >up; sleep 60").start();
@@ -443,8 +443,9 @@ fn lock_is_released_if_the_command_cannot_start() {
     }
 }
 
+/// `redlock` warns once that `REDLOCK_RESOURCES` is not set.
 #[test]
-fn oversized_resources_variable_is_omitted_with_a_warning() {
+fn environment_variable_with_the_lock_names_is_omitted_if_it_is_too_long() {
     let servers = Server::start_some(3);
     let names = (0..7_000).map(|number| format!("a-name-that-is-a-little-longer-{number}"));
     let line = CommandLine::new(&servers, "run").variable("REDLOCK_RESOURCES", "inherited").arguments(names);
@@ -454,7 +455,7 @@ fn oversized_resources_variable_is_omitted_with_a_warning() {
 }
 
 #[test]
-fn at_most_stops_the_command_with_exit_code_124() {
+fn command_that_exceeds_its_time_limit_is_stopped_with_exit_code_124() {
     let servers = Server::start_some(3);
     let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms x").script("sleep 20").finish();
     assert_eq!(ended.code, 124, "{}", ended.err);
@@ -464,7 +465,7 @@ fn at_most_stops_the_command_with_exit_code_124() {
 }
 
 #[test]
-fn command_gets_the_full_kill_after_time_when_at_most_expires() {
+fn command_that_exceeds_its_time_limit_gets_the_full_grace_period_before_sigkill() {
     let servers = Server::start_some(3);
     let script = "trap 'while [ ! -e go ]; do sleep 0.1; done; echo stored >state; exit 1' TERM; echo up >up; \
                   while :; do sleep 0.1; done";

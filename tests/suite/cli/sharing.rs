@@ -27,7 +27,7 @@ fn finish_holders(processes: Vec<(Process, String)>) {
 }
 
 #[test]
-fn any_gives_each_command_a_different_name() {
+fn commands_that_ask_for_any_resource_of_a_pool_each_lock_a_different_one() {
     let servers = Server::start_some(3);
     let line = "run --any gpu:0 gpu:1 gpu:2";
     let running = [(); 3].map(|()| start_holder(&servers, line));
@@ -40,7 +40,7 @@ fn any_gives_each_command_a_different_name() {
 }
 
 #[test]
-fn permits_limit_the_number_of_concurrent_commands() {
+fn permits_option_limits_the_number_of_concurrent_commands() {
     let servers = Server::start_some(3);
     let line = "run --permits 2 exports";
     let running = [(); 2].map(|()| start_holder(&servers, line));
@@ -61,7 +61,7 @@ fn permits_limit_the_number_of_concurrent_commands() {
 }
 
 #[test]
-fn shared_commands_run_together_and_exclude_writers() {
+fn commands_under_a_shared_lock_run_together_and_exclude_writers() {
     let servers = Server::start_some(3);
     let running = [(); 2].map(|()| start_holder(&servers, "run --shared index"));
     for line in ["run --no-wait index", "run --no-wait --fenced index"] {

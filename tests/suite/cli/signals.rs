@@ -117,7 +117,7 @@ fn lock_is_extended_while_the_command_handles_sigterm() {
 }
 
 #[test]
-fn signal_ends_the_wait_for_the_lock_and_leaves_no_key() {
+fn signal_ends_the_wait_for_the_lock_without_leaving_keys_behind() {
     let servers = Server::start_some(3);
     for server in &servers[..2] {
         server.command::<()>(&["SET", "x", "another"]);
@@ -145,7 +145,7 @@ fn signal_ends_the_wait_for_the_lock_and_leaves_no_key() {
 }
 
 #[test]
-fn signal_with_requests_in_flight_leaves_no_key() {
+fn signal_during_unanswered_lock_requests_does_not_leave_keys_behind() {
     let servers = Server::start_some(3);
     servers[..2].iter().for_each(Server::pause);
     let process = CommandLine::new(&servers, "run --ttl 1m x").script("echo ran").start();

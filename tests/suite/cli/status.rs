@@ -156,7 +156,7 @@ fn node_that_refuses_writes_has_no_vote() {
 }
 
 #[test]
-fn write_probe_warns_unless_the_user_may_write_the_resource() {
+fn warning_is_shown_if_acl_rules_prevent_checking_that_the_server_accepts_writes() {
     let server = Server::start_with(&["--appendonly", "yes"]);
     let user = "ACL SETUSER locker on >secret ~locks:* ~{locks:* +eval +get +set +del +pexpire +pttl +info";
     server.command::<()>(&user.split(' ').collect::<Vec<_>>());
@@ -178,14 +178,14 @@ fn write_probe_warns_unless_the_user_may_write_the_resource() {
 }
 
 #[test]
-fn append_only_warning_points_to_the_procedure_that_keeps_the_data() {
+fn warning_about_a_missing_append_only_file_links_to_instructions_for_enabling_it() {
     let ended = node_status(&[Server::start()], "");
     assert!(ended.out.contains("\"A server that has data\" in docs/servers.md"), "{ended:?}");
     assert!(include_str!("../../../docs/servers.md").contains("# A server that has data\n"));
 }
 
 #[test]
-fn restart_guard_shows_when_a_new_server_will_vote() {
+fn recently_started_server_is_shown_with_the_time_until_it_may_vote() {
     let servers = Server::start_some(3);
     let ended = node_status(&servers, "--max-ttl 1h");
     assert_eq!((ended.code, ended.out.matches(", votes in ").count()), (69, 3), "{ended:?}");
@@ -198,7 +198,7 @@ fn restart_guard_shows_when_a_new_server_will_vote() {
 }
 
 #[test]
-fn restart_guard_prevents_a_run_on_newly_started_servers() {
+fn run_with_the_max_ttl_option_fails_if_all_servers_started_recently() {
     let servers = Server::start_some(3);
     let line = "run --no-wait --ttl 10s --max-ttl 1h x";
     let ended = CommandLine::new(&servers, line).script("true").finish();
@@ -231,7 +231,7 @@ fn json_report_describes_nodes_and_resources() {
 }
 
 #[test]
-fn missing_info_permission_warns_and_is_an_error_with_the_restart_guard() {
+fn forbidden_info_command_is_only_a_warning_unless_the_uptime_is_needed() {
     let servers = Server::start_some(3);
     let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~*", "+eval", "+get", "+pttl"];
     servers.iter().for_each(|server| server.command::<()>(&user));
@@ -251,7 +251,7 @@ fn missing_info_permission_warns_and_is_an_error_with_the_restart_guard() {
 }
 
 #[test]
-fn note_appears_in_status_and_conflict_errors_until_release() {
+fn note_attached_to_a_lock_is_shown_to_other_clients_until_release() {
     let servers = Server::start_some(3);
     let script = "echo on >started; while [ ! -e go ]; do sleep 0.1; done";
     let line = CommandLine::new(&servers, "run x --note").arguments(["nightly\treport"]);

@@ -142,7 +142,7 @@ fn unreaped_zombies_do_not_delay_stopping_in_own_pid_namespace() {
 }
 
 #[test]
-fn sigkill_after_at_most_reports_only_the_time_limit() {
+fn only_the_time_limit_is_reported_when_an_overdue_command_needs_sigkill() {
     let servers = Server::start_some(3);
     let script = r#"trap "" TERM; while :; do sleep 0.1; done"#;
     let ended =
@@ -267,7 +267,7 @@ fn command_is_still_watched_after_sigterm_hits_a_starting_watchdog() {
 /// remaining processes itself. The test kills the watchdog to imitate a busy machine, on which the watchdog's
 /// SIGKILL would come too late.
 #[test]
-fn resumed_redlock_kills_processes_that_the_watchdog_left_running() {
+fn redlock_resumed_after_a_suspension_kills_processes_that_the_watchdog_left_running() {
     let servers = Server::start_some(3);
     let script = r#"sh -c 'trap "" TERM; exec sleep 100' & echo $! >background
         trap 'exit 0' TERM; echo $$ >up; while :; do sleep 0.1; done"#;

@@ -153,7 +153,7 @@ fn unanswered_probes(server: &Server) -> Vec<u32> {
 /// The kernel sends a TCP keepalive probe on an idle connection every second. The test blocks the network
 /// until one probe is lost, then checks that the connection stays open.
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_connection_survives_one_lost_keepalive_probe() {
+async fn idle_connection_survives_one_lost_tcp_keepalive_packet() {
     let namespace = Arc::new(Namespace::new());
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
         let server = Server::start_in(&namespace);

@@ -158,8 +158,9 @@ async fn send_failing_requests(
 /// and then two per second.
 const MAX_CONNECTIONS: usize = 12;
 
+/// The reconnects must not delay any request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn persistent_errors_cause_rate_limited_reconnects_without_delaying_requests() {
+async fn reconnects_are_rate_limited_when_the_server_keeps_replying_with_errors() {
     let end = Instant::now() + Duration::from_secs(3);
     let mut tasks = Vec::new();
     for adapter in [Adapter::RedisRs, Adapter::Fred] {

@@ -69,7 +69,7 @@ async fn credential_provider_is_called_for_each_new_connection() {
 }
 
 #[test]
-fn requests_are_rejected_outside_tokio_but_work_on_a_new_runtime() {
+fn requests_work_on_any_tokio_runtime_but_are_rejected_outside_tokio() {
     let server = Server::start();
     let node = open(&server);
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -87,7 +87,9 @@ async fn acquire(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn adapters_report_the_same_error_kind_and_message(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn redis_rs_and_fred_report_the_same_error_for_each_bad_reply(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+) {
     let unexpected_type = "the server sent a reply of an unexpected type";
     let cases: [(&str, BackendErrorKind, &str); 35] = [
         ("-UNKNOWN x", Indeterminate, "UNKNOWN x"),
@@ -303,7 +305,7 @@ async fn late_reply_is_not_attributed_to_a_request_in_flight(#[values(RedisRs, F
 /// that arrives on the first connection after that must still be discarded.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_reply_is_discarded_even_after_two_connections_desynchronize(
+async fn late_reply_is_discarded_even_after_two_connections_received_unexpected_replies(
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {
     // The fake server runs one thread per connection, so the thread ID identifies a request's connection.

@@ -43,7 +43,7 @@ fn open(adapter: Adapter, address: impl std::fmt::Display) -> Arc<dyn LockBacken
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn open_builds_a_manager_from_urls_and_rejects_invalid_lists(
+async fn open_function_builds_a_lock_manager_only_from_a_valid_list_of_urls(
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {
     let open = |list: &str| match adapter {
@@ -125,7 +125,9 @@ async fn server_that_is_initially_down_is_used_once_it_starts(#[values(RedisRs, 
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locking_works_immediately_after_a_restart_while_idle(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn first_attempt_succeeds_after_the_server_restarted_while_the_client_was_idle(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+) {
     let mut server = Server::start();
     let redlock = adapter.manager([&server]).build().unwrap();
     for _ in 0..3 {

@@ -21,7 +21,7 @@ fn open(port: u16, login: Login) -> Node<TcpConnection> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn builtin_connection_authenticates_locks_and_watches_keys() {
+async fn builtin_connection_supports_authentication_and_locking_and_key_watching() {
     let server = Server::start_with_password("secret");
     assert_acquire_fails(&open(server.port(), Login::default()), "a", SOON, BackendErrorKind::Rejected).await;
     server.command::<()>(&["ACL", "SETUSER", "me", "on", ">mine", "~*", "+@all"]);

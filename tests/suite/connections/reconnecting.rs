@@ -123,7 +123,7 @@ async fn calls_succeed_after_a_restart_clears_the_script_cache() {
 /// An unresponsive connection breaks while its replacement is still being opened. The request on the old
 /// connection must fail, but a request that is waiting for the new connection must keep waiting and succeed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_connection_breaking_does_not_disturb_the_reconnection() {
+async fn reconnection_is_not_disturbed_when_the_old_connection_breaks() {
     for adapter in ADAPTERS {
         let (hang_next_request, close_connection, allow_handshake) = (flag(false), flag(false), flag(true));
         let server = Fake::start_with_greeting(reply_when_set(allow_handshake.clone(), Reply::Nothing), {
@@ -179,7 +179,7 @@ fn reply_when_set(flag: Flag, reply: Reply) -> impl Fn() -> Reply {
 /// The address may point to a different server by now, while the old server keeps replying `LOADING` forever.
 /// Only a new connection can reach the healthy server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn persistent_loading_errors_cause_a_reconnect_within_seconds() {
+async fn node_reconnects_within_seconds_if_the_server_keeps_replying_that_it_is_loading() {
     for adapter in ADAPTERS {
         let is_loading = Arc::new(AtomicBool::new(false));
         let (loading_on_connect, loading_on_request) = (is_loading.clone(), is_loading.clone());

@@ -117,7 +117,7 @@ async fn request_timeout_applies_to_caller_managed_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn request_timeout_overrides_the_multiplexed_connection_default() {
+async fn request_timeout_overrides_the_default_timeout_of_a_multiplexed_connection() {
     let server = Server::start();
     let node = RedisBackend::new(server.client().get_multiplexed_async_connection().await.unwrap());
     assert_eq!(acquire(&node, "a", SOON).await.unwrap(), AcquireReply::Granted);

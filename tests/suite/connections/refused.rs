@@ -130,7 +130,7 @@ fn restrictive_proxy() -> Fake {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locking_works_through_a_proxy_without_client_or_info_commands() {
+async fn locking_works_through_a_proxy_that_lacks_the_client_and_info_commands() {
     let server = restrictive_proxy();
     for url in [server.url(), url_with_password_and_database(&server)] {
         let node = RedisRs.open(&url);
@@ -144,7 +144,7 @@ async fn locking_works_through_a_proxy_without_client_or_info_commands() {
 }
 
 #[test]
-fn cli_and_smol_work_through_a_proxy_without_client_or_info_commands() {
+fn cli_and_smol_work_through_a_proxy_that_lacks_the_client_and_info_commands() {
     let server = restrictive_proxy();
     let node = RedisRs.open(&url_with_password_and_database(&server));
     assert_eq!(

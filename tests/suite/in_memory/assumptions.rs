@@ -39,7 +39,7 @@ fn data_loss_is_safe_if_the_node_stays_down_for_a_ttl() {
 /// When a host pauses a virtual machine, the clocks inside the machine stop too. The client therefore cannot
 /// tell that its lock has expired until it contacts the nodes.
 #[test]
-fn frozen_client_sees_its_expired_lock_as_valid_until_it_extends() {
+fn client_in_a_paused_vm_considers_its_expired_lock_valid_until_it_tries_extending() {
     Harness::new(3).test(async |harness| {
         let machine = harness.sim.process(0);
         let nodes = harness.nodes.clone();
@@ -60,7 +60,7 @@ fn frozen_client_sees_its_expired_lock_as_valid_until_it_extends() {
 /// Clients with the same random bytes generate the same lock token, so the nodes cannot tell them apart.
 /// Clones of a virtual machine would have this problem if lock tokens consisted only of random bytes.
 #[test]
-fn identical_random_bytes_break_mutual_exclusion() {
+fn two_clients_that_generate_the_same_random_token_break_mutual_exclusion() {
     Harness::new(3).test(async |harness| {
         let clone = || harness.builder().entropy(|bytes| bytes.fill(7)).build().unwrap();
         let first = clone().try_lock("x", s(10)).await.unwrap();

@@ -311,7 +311,7 @@ impl fmt::Debug for Idle {
 /// restore is refused, because another client has taken "z". The node still has "x", so the client must retry
 /// the failed release.
 #[test]
-fn keys_restored_by_overlapping_extensions_are_released() {
+fn keys_recreated_by_overlapping_extensions_are_removed_after_unlock() {
     for gap in [1, 50] {
         Harness::new(3).test(async |harness| {
             let mut lock = harness.redlock().lock(["x", "z"], s(30)).await.unwrap();

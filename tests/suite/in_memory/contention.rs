@@ -225,7 +225,7 @@ fn many_managers_that_relock_immediately_take_turns() {
 }
 
 #[test]
-fn three_or_four_looping_managers_get_similar_shares_of_the_lock() {
+fn three_or_four_managers_that_keep_relocking_get_similar_shares_of_the_lock() {
     for (managers, min_share) in [(3, 0.8), (4, 0.6)] {
         let fairness = median_fairness(managers, 80);
         assert!(fairness.min_share >= min_share && fairness.turn_time < 1.1, "{managers}: {fairness:?}");
@@ -235,7 +235,7 @@ fn three_or_four_looping_managers_get_similar_shares_of_the_lock() {
 /// The second manager loses every race until the first manager's loop pauses, so it sees many releases. It
 /// must not mistake them for many competing waiters, or it would back off too much afterwards.
 #[test]
-fn late_joiner_gets_a_fair_share_against_a_looping_manager() {
+fn manager_that_starts_later_gets_a_fair_share_against_one_that_keeps_relocking() {
     for hold in [2, 3, 5, 10] {
         harness(1).test(async |harness| {
             let (start, turns_done) = (harness.now(), [Cell::new(0), Cell::new(0)]);
@@ -294,7 +294,7 @@ fn relocking_one_name_without_contention_is_as_fast_as_locking_new_names() {
 }
 
 #[test]
-fn no_backoff_when_relocking_long_after_a_long_hold() {
+fn relocking_is_not_delayed_when_the_previous_long_hold_ended_long_ago() {
     let harness = harness(1);
     harness.run(async {
         let redlock = harness.redlock();
@@ -362,7 +362,7 @@ fn new_managers_do_not_wait_for_a_node_that_has_never_replied() {
 /// The manager that wins first never has to wait. It learns of the other manager only when a node refuses one
 /// of its attempts.
 #[test]
-fn two_looping_managers_share_the_lock_evenly() {
+fn two_managers_that_keep_relocking_share_the_lock_evenly() {
     let fairness = median_fairness(2, 30);
     assert!(fairness.min_share > 0.8 && fairness.turn_time < 1.2 && fairness.attempts < 1.3, "{fairness:?}");
 }
@@ -477,7 +477,7 @@ fn handoff_between_managers_takes_two_round_trips() {
 /// A node sends the same notification for an extension as for a release. After one false alarm, the waiter
 /// verifies each notification before it makes another attempt.
 #[test]
-fn only_the_first_extension_costs_a_waiter_an_extra_attempt() {
+fn waiter_mistakes_only_the_first_extension_by_the_holder_for_a_release() {
     let harness = harness(1);
     let (holder, waiter) = (harness.redlock(), harness.redlock());
     harness.run(async {
@@ -531,7 +531,7 @@ fn exactly_one_of_many_simultaneous_try_locks_succeeds() {
 /// Without jitter, a loop that relocks immediately would win every race, and so would two tasks that share a
 /// manager. The other manager must still acquire the lock within a second.
 #[test]
-fn looping_holder_does_not_starve_another_manager() {
+fn holder_that_keeps_relocking_does_not_starve_another_manager() {
     // Each bit of `case` selects one of the five options below.
     for case in 0..32 {
         let [single_attempt, unlocks, no_jitter, long_hold, two_tasks] =
@@ -565,7 +565,7 @@ fn looping_holder_does_not_starve_another_manager() {
 
 /// Also checks that `Lock::took` does not include the time spent waiting for the release.
 #[test]
-fn try_lock_waits_for_its_managers_pending_release_within_the_timeout() {
+fn try_lock_waits_within_its_timeout_for_a_pending_release_by_the_same_manager() {
     for (nodes_paused, expected) in [(false, 30), (true, 100)] {
         harness(1).test(async |harness| {
             let redlock = harness.redlock();

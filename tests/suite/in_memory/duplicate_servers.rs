@@ -37,7 +37,7 @@ fn server_listed_twice_cannot_form_a_quorum_alone() {
 }
 
 #[test]
-fn too_few_distinct_servers_for_a_quorum_fail_without_retries() {
+fn locking_fails_without_retries_when_too_few_distinct_servers_exist_for_a_quorum() {
     Harness::new(2).test(async |harness| {
         for servers in [&[0, 0, 0][..], &[0, 0], &[0, 0, 0, 1], &[0, 1, 0, 1, 0]] {
             let redlock = redlock_with_servers(harness, servers);
@@ -70,7 +70,7 @@ fn extension_and_transfer_count_a_duplicate_server_once() {
 }
 
 #[test]
-fn duplicate_node_that_replies_later_loses_its_vote() {
+fn only_the_first_grant_counts_when_two_nodes_are_the_same_server() {
     Harness::new(2).test(async |harness| {
         harness.nodes[1].shut_down();
         let error = redlock_with_slow_duplicate(harness).try_lock("a", s(10)).await.unwrap_err();
@@ -84,7 +84,7 @@ fn duplicate_node_that_replies_later_loses_its_vote() {
 }
 
 #[test]
-fn duplicate_node_can_vote_if_the_faster_node_refused() {
+fn grant_from_a_server_listed_twice_counts_if_its_first_reply_was_a_refusal() {
     Harness::new(2).test(async |harness| {
         // The key expires after the direct request to server 0 is refused, but before the slow request
         // arrives.

@@ -113,7 +113,7 @@ fn failed_extension_keeps_the_old_validity_and_can_be_retried() {
 }
 
 #[test]
-fn extension_restores_the_key_on_a_node_that_lost_its_data() {
+fn extension_recreates_the_key_on_a_node_that_lost_its_data() {
     // The node without the key replies either before or after the other nodes have formed a quorum.
     for slow in [ms(0), ms(20)] {
         Harness::new(3).test(async |harness| {
@@ -170,7 +170,7 @@ fn lock_held_on_a_bare_majority_survives_a_node_failure() {
 /// Another client may have held the lock while the keys were missing. If failed extensions restored the keys
 /// one node at a time, the holder could regain a quorum without ever learning that it had lost the lock.
 #[test]
-fn failed_extensions_do_not_restore_keys_that_vanished() {
+fn failed_extensions_do_not_recreate_missing_keys() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.clear());
@@ -185,7 +185,7 @@ fn failed_extensions_do_not_restore_keys_that_vanished() {
 }
 
 #[test]
-fn extension_restores_no_key_after_the_validity_has_ended() {
+fn extension_does_not_recreate_missing_keys_after_the_validity_has_ended() {
     Harness::new(3).test(async |harness| {
         let mut lock = lock_with_one_reachable_key(harness).await;
         harness.sleep(9_798).await;
@@ -197,7 +197,7 @@ fn extension_restores_no_key_after_the_validity_has_ended() {
 }
 
 #[test]
-fn key_restored_concurrently_with_unlock_is_released() {
+fn key_that_an_extension_recreates_during_unlock_is_still_removed() {
     for delay in 0..30 {
         Harness::seeded(delay, 3).test(async |harness| {
             let redlock = harness.redlock_over(|node| {
@@ -262,7 +262,7 @@ fn serialized_lock_can_be_resumed_and_released_by_another_client() {
 
 /// An outage does not use up the parts, so the same parts work once the nodes are back.
 #[test]
-fn from_parts_distinguishes_outages_from_expired_locks_and_invalid_parts() {
+fn receiving_a_transferred_lock_distinguishes_outages_from_expiry_and_invalid_input() {
     Harness::new(3).test(async |harness| {
         let mut parts = harness.redlock().lock("a", s(10)).await.unwrap().into_parts();
         harness.nodes.iter().for_each(|node| node.shut_down());
@@ -281,7 +281,7 @@ fn from_parts_distinguishes_outages_from_expired_locks_and_invalid_parts() {
 }
 
 #[test]
-fn lease_becomes_invalid_when_its_lock_is_transferred_or_forgotten() {
+fn lease_becomes_invalid_after_a_transfer_or_a_call_to_the_forget_method() {
     Harness::new(3).test(async |harness| {
         let guard = harness.redlock().lock("x", s(60)).await.unwrap().keep_alive();
         let lease = guard.lease();
@@ -298,7 +298,7 @@ fn lease_becomes_invalid_when_its_lock_is_transferred_or_forgotten() {
 }
 
 #[test]
-fn extension_restores_no_key_after_the_lock_was_transferred() {
+fn extension_does_not_recreate_missing_keys_after_the_lock_was_transferred() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(30)).await.unwrap();
         harness.sleep(1).await;
@@ -315,7 +315,7 @@ fn extension_restores_no_key_after_the_lock_was_transferred() {
 /// Node 0 refuses to restore the lock's keys, because another client has taken "b". The node still has "a",
 /// so the client must retry the failed release there.
 #[test]
-fn release_is_retried_on_a_node_that_refused_to_restore_keys() {
+fn release_is_retried_on_a_node_where_an_extension_could_not_recreate_keys() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock(["a", "b"], s(30)).await.unwrap();
         harness.nodes[0].set("b", "other", s(300));
@@ -365,7 +365,7 @@ fn transfer_of_a_lost_lock_removes_the_remaining_keys() {
 /// An extension with a short TTL keeps the lock's longer validity, so any key that it restores must last at
 /// least as long. Otherwise the restored keys would expire while the holder still relies on the lock.
 #[test]
-fn short_extension_restores_keys_for_the_whole_remaining_validity() {
+fn keys_recreated_by_a_short_extension_last_for_the_whole_remaining_validity() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(100)).await.unwrap();
         for node in [1, 2, 0] {

@@ -13,7 +13,7 @@ use crate::in_memory::fencing::{
 };
 
 #[test]
-fn extension_keeps_the_fencing_token_and_restores_lost_counters() {
+fn extension_recreates_lost_fencing_counters_without_changing_the_fencing_token() {
     Harness::new(3).test(async |harness| {
         let mut lock = fenced(harness).lock("x", s(10)).await.unwrap();
         let fence = lock.fence();
@@ -33,7 +33,7 @@ fn extension_keeps_the_fencing_token_and_restores_lost_counters() {
 }
 
 #[test]
-fn extension_restores_keys_and_counters_on_a_wiped_node() {
+fn extension_recreates_keys_and_fencing_counters_on_a_node_that_lost_its_data() {
     Harness::new(3).test(async |harness| {
         let mut lock = fenced(harness).lock(["x", "y"], s(10)).await.unwrap();
         harness.nodes[0].clear();
@@ -90,7 +90,7 @@ fn transfer_keeps_the_fencing_token() {
 
 /// The test also checks that serialized parts without a `fence` field can still be parsed.
 #[test]
-fn from_parts_rejects_oversized_or_unsupported_fencing_tokens() {
+fn transferred_lock_is_rejected_if_its_fencing_token_is_too_large_or_unsupported() {
     Harness::new(3).test(async |harness| {
         let mut parts = harness.redlock().lock("x", s(10)).await.unwrap().into_parts();
         assert_eq!(parts.fence, None);
@@ -165,7 +165,7 @@ fn server_listed_twice_counts_once_towards_the_fencing_quorum() {
 }
 
 #[test]
-fn fencing_token_ignores_nodes_excluded_by_the_restart_guard() {
+fn fencing_token_ignores_the_counter_of_a_recently_restarted_server() {
     with_next_counters(&[AHEAD + 10, AHEAD + 30, AHEAD + 20]).test(async |harness| {
         harness.nodes[1].shut_down();
         harness.nodes[1].start();

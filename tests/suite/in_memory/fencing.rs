@@ -80,7 +80,7 @@ fn locks_have_a_fencing_token_only_on_request() {
 }
 
 #[test]
-fn using_closure_sees_the_fencing_token() {
+fn closure_passed_to_the_using_method_sees_the_fencing_token() {
     Harness::new(3).test(async |harness| {
         let used = harness.redlock().using("x", s(10), |lease| async move { lease.fence() }).fenced();
         assert_eq!(used.await.unwrap(), harness.nodes[0].counter("x"));
@@ -128,7 +128,7 @@ fn fenced_lock_does_not_wait_for_nodes_beyond_the_quorum() {
 }
 
 #[test]
-fn higher_counter_found_during_the_raise_becomes_the_fencing_token() {
+fn higher_counter_found_while_synchronizing_counters_becomes_the_fencing_token() {
     with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 30]).test(async |harness| {
         let redlock = with_a_slow_node(harness);
         // Node 1 loses the key before the raise arrives. The quorum now needs the slow node 2, whose counter
@@ -147,7 +147,7 @@ fn higher_counter_found_during_the_raise_becomes_the_fencing_token() {
 }
 
 #[test]
-fn slow_node_replaces_a_node_that_fails_before_the_raise() {
+fn slow_node_completes_the_quorum_when_another_fails_before_counters_are_synchronized() {
     with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         let redlock = with_a_slow_node(harness);
         let failing = async {
@@ -166,7 +166,7 @@ fn slow_node_replaces_a_node_that_fails_before_the_raise() {
 /// A restarted node may have loaded outdated counters, even if it still has the lock's key. Without the
 /// restart guard, the node's vote counts anyway.
 #[test]
-fn restart_guard_excludes_a_node_that_restarts_before_the_raise() {
+fn server_that_restarts_before_counters_are_synchronized_loses_its_vote_when_max_ttl_is_configured() {
     let outcome = |guarded: bool| {
         let harness = with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]);
         harness.nodes[0].delay_requests(ms(1));
@@ -219,7 +219,7 @@ async fn lock_with_faults_before_raise(
 }
 
 #[test]
-fn failed_raise_reports_contention_or_no_quorum_and_removes_its_keys() {
+fn call_that_fails_to_synchronize_counters_reports_why_and_removes_its_keys() {
     for (taken, down, replies, contended) in [
         (&[0, 1][..], &[][..], "rr.", true),
         (&[0], &[1], "rxg", true),
@@ -241,7 +241,7 @@ fn failed_raise_reports_contention_or_no_quorum_and_removes_its_keys() {
 }
 
 #[test]
-fn failed_raise_is_followed_by_a_new_attempt() {
+fn failure_to_synchronize_counters_is_followed_by_a_new_attempt() {
     with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         let redlock = with_a_slow_node(harness);
         let removing = async {
@@ -260,7 +260,7 @@ fn failed_raise_is_followed_by_a_new_attempt() {
 }
 
 #[test]
-fn raise_must_finish_within_the_lock_validity() {
+fn synchronizing_counters_must_finish_within_the_lock_validity() {
     // The validity is 295 ms, and each of the two round trips takes `delay`. The raise is therefore confirmed
     // 1 ms before the validity ends, 1 ms after it ends, or much later.
     for (delay, succeeds) in [(147, true), (148, false), (200, false)] {
@@ -281,7 +281,7 @@ fn raise_must_finish_within_the_lock_validity() {
 }
 
 #[test]
-fn raise_respects_the_acquire_timeout() {
+fn synchronizing_counters_stops_at_the_acquire_timeout() {
     with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(60)));
         let request = harness.redlock().lock("x", s(10)).fenced().retry_count(0).acquire_timeout(ms(100));
@@ -294,7 +294,7 @@ fn raise_respects_the_acquire_timeout() {
 }
 
 #[test]
-fn call_cancelled_during_the_raise_leaves_no_key() {
+fn call_cancelled_while_synchronizing_counters_does_not_leave_keys_behind() {
     with_next_counters(&[AHEAD + 10, AHEAD + 20, AHEAD + 15]).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_requests(ms(10)));
         for after in [11, 15, 19] {

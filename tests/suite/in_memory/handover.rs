@@ -18,7 +18,7 @@ fn transfer_replaces_the_lock_token() {
 }
 
 #[test]
-fn lock_parts_can_be_used_only_once() {
+fn exported_lock_can_be_imported_only_once() {
     Harness::new(3).test(async |harness| {
         let parts = harness.redlock().lock("x", s(10)).await.unwrap().into_parts();
         let first = harness.redlock().from_parts(&parts).await.unwrap();
@@ -52,7 +52,7 @@ fn exactly_one_of_two_concurrent_receivers_gets_the_lock() {
 /// not get the lock. A third client acquires the lock normally. The first receiver's retried releases must
 /// not delete that client's keys.
 #[test]
-fn parts_redelivered_after_a_failed_unlock_preserve_mutual_exclusion() {
+fn importing_a_lock_again_after_a_failed_unlock_does_not_break_mutual_exclusion() {
     Harness::new(3).test(async |harness| {
         let (first, second, third) = (harness.redlock(), harness.redlock(), harness.redlock());
         let parts = harness.redlock().lock("x", s(30)).await.unwrap().into_parts();
@@ -76,7 +76,7 @@ fn parts_redelivered_after_a_failed_unlock_preserve_mutual_exclusion() {
 }
 
 #[test]
-fn senders_in_flight_acquire_leaves_no_key_after_a_transfer() {
+fn acquire_request_still_in_flight_during_a_transfer_does_not_leave_a_key_behind() {
     Harness::new(3).test(async |harness| {
         let sender = harness.redlock_over(|node| {
             let delay = if node.name() == Some("node 2") { ms(300) } else { ms(0) };
@@ -123,7 +123,7 @@ fn transfer_preserves_the_remaining_validity_and_the_ttl() {
 }
 
 #[test]
-fn receiver_retries_releases_as_long_as_the_senders_keys_may_live() {
+fn receiver_retries_releases_for_as_long_as_keys_written_by_the_sender_may_exist() {
     Harness::new(3).test(async |harness| {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         lock.extend(s(3_600)).await.unwrap();
@@ -162,7 +162,7 @@ fn transfer_replaces_the_old_token_on_a_node_missing_one_key() {
 }
 
 #[test]
-fn transfer_carries_over_the_remaining_max_hold() {
+fn transfer_carries_over_what_remains_of_the_maximum_hold_time() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(2)).max_hold(s(10)).await.unwrap();
         harness.sleep(1_000).await;
@@ -183,7 +183,7 @@ fn transfer_carries_over_the_remaining_max_hold() {
 }
 
 #[test]
-fn cancelled_transfer_leaves_no_key_with_the_new_token() {
+fn cancelled_transfer_does_not_leave_keys_with_the_new_token() {
     for after in 0..5 {
         Harness::new(3).test(async |harness| {
             let parts = harness.redlock().lock("x", s(60)).await.unwrap().into_parts();
@@ -203,7 +203,7 @@ fn cancelled_transfer_leaves_no_key_with_the_new_token() {
 
 /// Parts from an older version of this library or from another program may have only the required fields.
 #[test]
-fn lock_parts_without_optional_fields_use_defaults() {
+fn serialized_lock_without_optional_fields_is_imported_with_defaults() {
     let token = "0".repeat(40);
     let text = format!(r#"{{"resources":["a"],"token":"{token}","ttl":{{"secs":10,"nanos":0}}}}"#);
     let parts: LockParts = serde_json::from_str(&text).unwrap();

@@ -161,7 +161,7 @@ fn short_ttl_lock_is_kept_alive_alongside_a_long_ttl_lock() {
 /// The nodes are paused while both locks are due for an extension. One guard is stopped right after the nodes
 /// resume, so its lock must expire while the other lock stays alive.
 #[test]
-fn stopping_a_guard_cancels_only_its_own_pending_extension() {
+fn stopping_keep_alive_for_one_lock_cancels_only_the_pending_extension_of_that_lock() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let mut held = hold_locks(&redlock, 2, s(30)).await;

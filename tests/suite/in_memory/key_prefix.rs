@@ -42,7 +42,7 @@ fn key_prefix_is_added_once_and_appears_in_locks_and_errors() {
 }
 
 #[test]
-fn transfer_keeps_the_full_key_whatever_the_receivers_prefix() {
+fn transfer_keeps_the_full_key_even_if_the_receiver_has_a_different_prefix() {
     Harness::new(3).test(async |harness| {
         let other = harness.builder().key_prefix("other:").build().unwrap();
         let mut parts = prefixed(harness).lock("a", s(10)).await.unwrap().into_parts();

@@ -19,7 +19,7 @@ async fn wait_of_next_holder(harness: &Harness) -> Duration {
 }
 
 #[test]
-fn max_hold_ends_the_lease_but_excludes_others_until_the_lease_is_dropped() {
+fn lock_past_its_maximum_hold_time_excludes_others_until_its_lease_is_dropped() {
     for max_hold in [s(2), s(100)] {
         Harness::new(3).test(async |harness| {
             let (redlock, mut task_lease) = (harness.redlock(), None);
@@ -68,7 +68,7 @@ fn max_hold_is_used_as_the_ttl_when_the_ttl_exceeds_max_ttl() {
 }
 
 #[test]
-fn idle_waits_a_bounded_time_for_the_last_lease_to_be_dropped() {
+fn idle_method_waits_a_bounded_time_for_the_last_lease_to_be_dropped() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_requests(ms(5)));
         let redlock = harness.redlock();
@@ -99,7 +99,7 @@ async fn loss_after(harness: &Harness, request: LockRequest, fault: fn(&MemoryBa
 }
 
 #[test]
-fn lost_error_names_the_cause_and_the_last_replies() {
+fn error_for_a_lost_lock_includes_the_cause_and_the_last_node_replies() {
     type Fault = fn(&MemoryBackend);
     let wrong_password: Fault = |node| node.fail_next(usize::MAX, BackendErrorKind::Rejected);
     let cases: [(Fault, _, _, _); 5] = [
@@ -132,7 +132,7 @@ fn loss_cause_ignores_failures_before_a_successful_extension() {
 }
 
 #[test]
-fn with_outcome_returns_the_closures_value_and_the_unlock_outcome() {
+fn with_outcome_method_returns_both_the_closure_result_and_the_unlock_outcome() {
     for keeps_lease in [false, true] {
         Harness::new(3).test(async |harness| {
             let run = async |name: &str, fault: fn(&MemoryBackend)| {

@@ -145,8 +145,9 @@ fn long_ttl_causes_neither_long_timeouts_nor_task_buildup() {
     });
 }
 
+/// When the timer fires, each node's reply is the timeout error that its backend supplies.
 #[test]
-fn requests_of_a_round_share_one_timer_and_report_the_backends_timeout_error() {
+fn requests_sent_to_all_nodes_at_once_share_one_timer() {
     Harness::new(3).test(async |harness| {
         let enforced = Arc::new(AtomicUsize::new(0));
         let redlock = harness.redlock_over(|_| Hanging { enforced: enforced.clone() });

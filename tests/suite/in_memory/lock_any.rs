@@ -130,7 +130,7 @@ fn exactly_one_of_two_racing_calls_gets_the_last_name() {
 }
 
 #[test]
-fn names_are_tried_one_by_one_if_nodes_cannot_inspect() {
+fn names_are_tried_one_by_one_if_nodes_cannot_report_which_are_free() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock_over(MinimalBackend);
         let mut held = acquire_all(&redlock).await;
@@ -173,7 +173,7 @@ fn failed_call_distinguishes_held_names_from_nodes_that_are_down() {
 }
 
 #[test]
-fn cancelled_call_leaves_no_key_and_no_queue_entry() {
+fn cancelled_call_does_not_leave_a_key_or_a_queue_entry_behind() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
         let redlock = harness.redlock();
@@ -193,7 +193,7 @@ fn cancelled_call_leaves_no_key_and_no_queue_entry() {
 }
 
 #[test]
-fn semaphore_with_mixed_permit_counts_never_exceeds_the_larger_count() {
+fn semaphore_never_exceeds_the_larger_limit_when_clients_disagree_on_the_permit_count() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
         // The current number of holders, and the highest number so far.

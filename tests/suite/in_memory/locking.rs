@@ -164,7 +164,7 @@ fn request_is_resent_once_after_a_disconnect() {
 }
 
 #[test]
-fn disconnected_acquire_is_not_resent_after_its_release() {
+fn acquire_request_cut_off_by_a_disconnect_is_not_resent_after_the_release() {
     Harness::new(3).test(async |harness| {
         harness.nodes[..2].iter().for_each(|node| node.set("x", "other", s(60)));
         let flaky = disconnecting(harness, harness.nodes[2].clone(), false, ms(10));
@@ -195,7 +195,7 @@ fn rejection_by_a_majority_fails_the_call_without_retries() {
 }
 
 #[test]
-fn late_release_of_a_failed_attempt_keeps_the_next_attempts_keys() {
+fn late_release_of_a_failed_attempt_does_not_delete_keys_of_the_next_attempt() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock_over(|node| {
             harness.with_request_delay(node, |verb| if verb == "release" { ms(400) } else { ms(0) })

@@ -22,7 +22,7 @@ async fn attempts_under_contention(harness: &Harness, request: LockRequest) -> u
 }
 
 #[test]
-fn limit_counts_attempts_after_notifications() {
+fn attempts_triggered_by_release_notifications_count_towards_the_limit() {
     Harness::new(3).test(async |harness| {
         let request = || harness.redlock().lock("x", s(10)).retry_count(3);
         assert!(attempts_under_contention(harness, request()).await > 4);
@@ -34,7 +34,7 @@ fn limit_counts_attempts_after_notifications() {
 }
 
 #[test]
-fn limit_counts_attempts_after_a_split_vote() {
+fn retries_after_a_split_vote_count_towards_the_limit() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].set("x", "first rival", s(60));
         harness.nodes[1].set("x", "second rival", s(60));
@@ -46,7 +46,7 @@ fn limit_counts_attempts_after_a_split_vote() {
 }
 
 #[test]
-fn limit_replaces_the_default_retry_count_but_not_an_explicit_limit() {
+fn limit_overrides_the_default_retry_count_but_not_an_explicit_retry_count_or_timeout() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.set("x", "holder", s(600)));
         let default = harness.builder().retry_jitter(ms(0)).build().unwrap();

@@ -108,7 +108,7 @@ fn watch_with_event(event: impl Fn(&Harness)) -> (Result<(), BackendErrorKind>, 
 }
 
 #[test]
-fn only_an_eager_watch_completes_when_a_held_key_changes() {
+fn watch_completes_on_a_change_to_a_held_key_only_if_it_asked_for_changes() {
     for (eager, expected_time) in [(true, s(1)), (false, s(30))] {
         Harness::new(1).test(async |harness| {
             let node = &harness.nodes[0];

@@ -227,7 +227,7 @@ fn expired_or_stolen_lock_is_not_kept_for_the_minimum() {
 }
 
 #[test]
-fn node_that_grants_after_the_unlock_also_keeps_the_key() {
+fn key_granted_by_a_slow_node_after_unlock_is_kept_for_the_minimum_hold_time() {
     Harness::new(3).test(async |harness| {
         harness.nodes[2].stop();
         let lock = job_request(&harness.redlock()).await.unwrap();
@@ -287,7 +287,7 @@ fn job_notices_the_loss_of_all_keys_within_half_its_ttl() {
 /// The release of a lock normally wakes the next waiter of the same lock manager. If the keys are kept for
 /// the minimum hold instead, that waiter must retry at the same rate as if another process held the lock.
 #[test]
-fn local_waiter_waits_out_the_minimum_without_extra_attempts() {
+fn waiter_on_the_same_manager_waits_out_the_minimum_hold_time_without_extra_attempts() {
     for (delay, max_attempts) in [(s(100), 2), (s(1), 12)] {
         Harness::new(3).test(async |harness| {
             let (redlock, start) = (harness.redlock(), harness.now());
@@ -358,7 +358,7 @@ fn remaining_minimum_is_transferred_with_the_lock() {
 }
 
 #[test]
-fn fenced_lock_is_also_kept_for_the_minimum() {
+fn lock_with_a_fencing_token_is_kept_for_the_minimum_hold_time() {
     Harness::new(3).test(async |harness| {
         let (redlock, start) = (harness.redlock(), harness.now());
         let lock = job_request(&redlock).fenced().await.unwrap();
@@ -371,7 +371,7 @@ fn fenced_lock_is_also_kept_for_the_minimum() {
 }
 
 #[test]
-fn max_hold_equal_to_min_hold_still_stops_the_closure() {
+fn closure_is_stopped_at_the_maximum_hold_time_even_if_that_equals_the_minimum() {
     Harness::new(3).test(async |harness| {
         let runtime = harness.runtime.clone();
         let using = job_request(&harness.redlock()).max_hold(MIN_HOLD).using(|_| async move {
@@ -429,7 +429,7 @@ fn keys_expire_at_the_end_of_the_minimum_for_every_job_duration_and_ttl() {
 }
 
 #[test]
-fn backend_that_cannot_shorten_keeps_the_keys_for_their_ttl() {
+fn keys_stay_for_their_full_ttl_if_the_backend_cannot_shorten_an_expiry() {
     Harness::new(3).test(async |harness| {
         let request = harness.redlock_over(MinimalBackend).lock("x", s(30)).min_hold(MIN_HOLD);
         assert_eq!(expiry_after_job(harness, request, s(1)).await, s(30));
@@ -438,7 +438,7 @@ fn backend_that_cannot_shorten_keeps_the_keys_for_their_ttl() {
 }
 
 #[test]
-fn dropped_lock_is_not_shortened_until_its_last_lease_is_dropped() {
+fn ttl_of_a_dropped_lock_is_not_shortened_until_its_last_lease_is_dropped() {
     for (lease_lasts, free_after) in [(s(5), MIN_HOLD), (s(20), s(20))] {
         Harness::new(3).test(async |harness| {
             let start = harness.now();

@@ -14,7 +14,7 @@ use redlock_tests::harness::{Harness, MinimalBackend, ms, s};
 const NOTE: &str = "build-3 pid 42: nightly report";
 
 #[test]
-fn note_is_written_with_the_lock_and_removed_on_release() {
+fn note_describing_the_holder_is_written_with_the_lock_and_removed_on_release() {
     for ends_by_drop in [false, true] {
         Harness::new(3).test(async |harness| {
             let redlock = harness.builder().note(NOTE).build().unwrap();
@@ -41,7 +41,7 @@ fn note_is_written_with_the_lock_and_removed_on_release() {
 }
 
 #[test]
-fn inspect_shows_the_holder_of_a_lock_and_the_free_permits() {
+fn inspect_method_shows_who_holds_a_lock_and_which_semaphore_permits_are_free() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         assert_eq!(redlock.inspect("x").await.unwrap(), KeyState::Free);
@@ -64,7 +64,7 @@ fn inspect_shows_the_holder_of_a_lock_and_the_free_permits() {
 }
 
 #[test]
-fn note_expires_together_with_a_forgotten_lock() {
+fn holder_note_expires_together_with_a_lock_that_is_never_released() {
     Harness::new(3).test(async |harness| {
         harness.redlock().lock("x", s(10)).note(NOTE).await.unwrap().forget();
         harness.sleep(9_999).await;
@@ -75,7 +75,7 @@ fn note_expires_together_with_a_forgotten_lock() {
 }
 
 #[test]
-fn note_remains_while_the_lock_is_kept_for_its_min_hold() {
+fn note_remains_after_unlock_until_the_minimum_hold_time_ends() {
     for ends_by_drop in [false, true] {
         Harness::new(3).test(async |harness| {
             let lock = harness.redlock().lock("x", s(1)).min_hold(s(10)).note(NOTE).await.unwrap();
@@ -95,7 +95,7 @@ fn note_remains_while_the_lock_is_kept_for_its_min_hold() {
 }
 
 #[test]
-fn extension_renews_the_note_and_restores_it_after_a_restart() {
+fn extending_a_lock_recreates_its_note_on_a_node_that_lost_its_data() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(10)).note(NOTE).await.unwrap();
         harness.nodes[1].restart_empty();
@@ -170,7 +170,7 @@ fn notes_are_not_sent_to_an_unresponsive_node() {
 /// A refused `try_lock` spends a second round trip on reading the holder's note only if the call has a note
 /// itself. The line break in the holder's note is escaped in the error.
 #[test]
-fn refused_call_with_a_note_reports_the_note_of_the_holder() {
+fn contention_error_includes_the_note_of_the_holder_if_the_caller_also_has_one() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(3)));
         let holder = harness.builder().note("a\nb").build().unwrap();

@@ -109,7 +109,7 @@ fn semaphore_call_that_is_not_polled_does_not_block_its_permit() {
 }
 
 #[test]
-fn queued_readers_send_few_requests_and_are_admitted_in_batches() {
+fn thousands_of_queued_readers_acquire_in_batches_without_flooding_the_nodes() {
     let [few, many] = [1_000, 4_000].map(|readers| {
         harness_with_round_trip(ms(2)).test(async |harness| {
             let writer = harness.redlock().lock("x", s(60)).await.unwrap();
@@ -166,7 +166,7 @@ fn calls_timing_out_in_the_queue_share_one_final_attempt() {
 }
 
 #[test]
-fn queued_call_is_contended_even_if_its_final_attempt_runs_out_of_time() {
+fn queued_call_reports_a_held_lock_even_if_its_final_attempt_times_out() {
     harness_with_round_trip(ms(2)).test(async |harness| {
         let redlock = harness.redlock();
         let _held = redlock.lock("x", s(60)).await.unwrap();
@@ -191,7 +191,7 @@ fn queued_calls_report_an_outage_that_began_while_they_waited() {
 /// A stalled call is a call that is in the queue but is no longer polled. The queue waits a grace period for
 /// the first stalled call and then skips all of them, instead of waiting for each one.
 #[test]
-fn stalled_calls_delay_the_queue_only_once() {
+fn many_unpolled_calls_delay_the_queue_once_rather_than_once_each() {
     harness_with_round_trip(ms(1)).test(async |harness| {
         let redlock = harness.redlock();
         let held = redlock.lock("x", TTL).await.unwrap();
@@ -211,7 +211,7 @@ fn stalled_calls_delay_the_queue_only_once() {
 /// A dropped lock is released only when its last lease is dropped. In this test, each lease outlives its lock
 /// by 70 ms, and the loop is already waiting to acquire the lock again when the release happens.
 #[test]
-fn relocking_loop_with_lingering_leases_does_not_starve_another_process() {
+fn loop_that_relocks_before_its_previous_lock_is_released_does_not_starve_other_processes() {
     let harness = harness_with_round_trip(ms(1));
     let (redlock, runtime) = (harness.redlock(), harness.runtime.clone());
     harness.runtime.spawn(Box::pin(async move {

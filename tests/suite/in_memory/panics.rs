@@ -99,7 +99,7 @@ fn release_that_always_panics_is_retried_at_a_bounded_rate() {
 }
 
 #[test]
-fn backend_panic_while_restoring_a_lost_key_fails_only_that_node() {
+fn backend_panic_while_recreating_a_missing_key_fails_only_that_node() {
     for phase in [Phase::Call, Phase::Poll] {
         let point = PanicPoint { verb: "acquire", phase };
         let fixture = PanicFixture::new(point, 0, &[1]);

@@ -172,7 +172,7 @@ fn only_the_first_waiter_polls_a_lock_held_by_another_process() {
 }
 
 #[test]
-fn calls_for_overlapping_sets_of_names_do_not_deadlock() {
+fn calls_that_lock_overlapping_sets_of_resources_do_not_deadlock() {
     for seed in 0..20 {
         let harness = Harness::seeded(seed, 3);
         harness.run(async {
@@ -203,7 +203,7 @@ fn calls_for_overlapping_sets_of_names_do_not_deadlock() {
 /// "b". Another process holds "b" throughout. The waiting call must cost the tasks less than 10% of their
 /// throughput.
 #[test]
-fn waiting_multi_name_call_does_not_block_its_free_names() {
+fn call_waiting_for_several_resources_does_not_block_those_that_are_free() {
     let count_acquisitions = |with_multi_name_call: bool| {
         let harness = Harness::new(3);
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
@@ -388,7 +388,7 @@ fn queued_call_gives_up_at_the_same_time_as_an_unqueued_call() {
 }
 
 #[test]
-fn local_handoffs_do_not_starve_another_process() {
+fn passing_a_lock_between_tasks_of_one_process_does_not_starve_another_process() {
     for seed in 0..10 {
         let harness = Harness::seeded(seed, 3);
         harness.run(async {
@@ -441,7 +441,7 @@ fn retry_delay_that_has_already_elapsed_still_triggers_an_attempt() {
 }
 
 #[test]
-fn backoff_for_other_processes_respects_the_acquire_timeout() {
+fn pausing_to_give_other_processes_a_turn_does_not_overrun_the_acquire_timeout() {
     for seed in 0..20 {
         let harness = Harness::seeded(seed, 3);
         harness.run(async {

@@ -135,7 +135,7 @@ fn spawn_readers(
 const READ_DURATION: Duration = Duration::from_millis(300);
 
 #[test]
-fn writer_blocked_on_another_name_does_not_hold_back_readers() {
+fn writer_waiting_for_two_resources_does_not_block_readers_while_one_is_held_exclusively() {
     Harness::new(3).test(async |harness| {
         add_latency(harness);
         let (redlock, other) = (harness.redlock(), harness.redlock());
@@ -196,7 +196,7 @@ fn writer_waits_only_for_current_readers_even_if_other_writers_give_up() {
 }
 
 #[test]
-fn relocking_writer_waits_for_at_most_one_read() {
+fn writer_alternating_with_a_reader_waits_for_at_most_one_read_each_time() {
     Harness::new(3).test(async |harness| {
         add_latency(harness);
         let (writer, reader) = (harness.redlock(), harness.redlock());

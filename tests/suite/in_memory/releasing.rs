@@ -166,7 +166,7 @@ fn dropping_a_lock_or_its_unlock_future_releases_the_lock() {
 }
 
 #[test]
-fn forgotten_lock_stays_held_until_its_ttl_expires() {
+fn forget_method_leaves_the_lock_held_until_its_ttl_expires() {
     Harness::new(3).test(async |harness| {
         harness.redlock().lock("x", s(10)).await.unwrap().forget();
         harness.sleep(9_999).await;
@@ -228,7 +228,7 @@ fn try_lock_succeeds_right_after_cancelling_a_call_for_the_same_lock() {
 }
 
 #[test]
-fn idle_waits_until_all_dropped_locks_are_released() {
+fn idle_method_waits_until_all_dropped_locks_are_released() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         redlock.idle().await;
@@ -248,7 +248,7 @@ fn idle_waits_until_all_dropped_locks_are_released() {
 }
 
 #[test]
-fn idle_waits_only_one_node_timeout_for_an_unresponsive_node() {
+fn idle_method_waits_only_one_node_timeout_for_an_unresponsive_node() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let lock = redlock.lock("x", s(20)).await.unwrap();
@@ -294,7 +294,7 @@ fn try_lock_succeeds_after_going_unpolled_for_longer_than_its_ttl() {
 }
 
 #[test]
-fn call_that_is_polled_again_in_time_keeps_its_first_attempt() {
+fn lock_call_that_goes_unpolled_only_briefly_succeeds_without_a_second_attempt() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));

@@ -31,7 +31,7 @@ async fn lock_then_restart_node(harness: &Harness, redlock: &Redlock) -> redlock
 
 /// Shows that the scenario is unsafe without the guard, so that the next test cannot pass by accident.
 #[test]
-fn without_the_guard_a_restart_with_data_loss_breaks_mutual_exclusion() {
+fn two_clients_can_hold_one_lock_if_a_restarted_empty_node_votes_at_once() {
     Harness::new(3).test(async |harness| {
         let first = lock_then_restart_node(harness, &harness.redlock()).await;
         let second = harness.redlock().try_lock("x", TTL).await.unwrap();
@@ -40,7 +40,7 @@ fn without_the_guard_a_restart_with_data_loss_breaks_mutual_exclusion() {
 }
 
 #[test]
-fn guard_preserves_mutual_exclusion_after_a_restart_with_data_loss() {
+fn ignoring_recently_restarted_nodes_preserves_mutual_exclusion_after_data_loss() {
     Harness::new(3).test(async |harness| {
         // Node 2 restarts with its keys, but it cannot vote either, because a client cannot tell whether a
         // restart has lost data.
@@ -83,7 +83,7 @@ fn recently_restarted_node_cannot_vote_until_max_ttl_has_passed() {
 }
 
 #[test]
-fn guard_delays_locking_only_when_a_majority_has_restarted() {
+fn ignoring_recently_restarted_nodes_delays_locking_only_when_they_are_a_majority() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].restart_empty();
         let lock = guarded(harness).try_lock("x", TTL).await.unwrap();
@@ -98,7 +98,7 @@ fn guard_delays_locking_only_when_a_majority_has_restarted() {
 /// A node that restarts without its data has also lost its fencing counters. The next fencing token must
 /// still be higher than the previous one.
 #[test]
-fn guard_also_applies_to_fenced_locks() {
+fn recently_restarted_nodes_cannot_vote_on_locks_with_fencing_tokens() {
     Harness::new(3).test(async |harness| {
         let redlock = guarded(harness);
         let first = redlock.lock("x", TTL).fenced().await.unwrap();
@@ -114,7 +114,7 @@ fn guard_also_applies_to_fenced_locks() {
 }
 
 #[test]
-fn recently_restarted_nodes_still_count_for_extend_and_from_parts() {
+fn recently_restarted_nodes_can_vote_to_extend_or_transfer_an_existing_lock() {
     Harness::new(3).test(async |harness| {
         let redlock = guarded(harness);
         let mut lock = redlock.lock("x", TTL).await.unwrap();
@@ -158,7 +158,7 @@ fn ttl_above_max_ttl_is_rejected_by_every_operation() {
 }
 
 #[test]
-fn node_with_unknown_uptime_votes_under_the_guard_only_if_allowed() {
+fn max_ttl_option_stops_nodes_with_unknown_uptime_from_voting_by_default() {
     Harness::new(3).test(async |harness| {
         let builder = || harness.builder_over(MinimalBackend);
         let error = builder().max_ttl(TTL).build().unwrap().lock("x", TTL).await.unwrap_err();

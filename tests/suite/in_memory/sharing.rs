@@ -85,7 +85,7 @@ fn each_reader_expires_and_extends_independently() {
 }
 
 #[test]
-fn extending_a_shared_lock_restores_it_on_a_node_that_lost_its_keys() {
+fn extending_a_shared_lock_recreates_its_key_on_a_node_that_lost_it() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let mut lock = redlock.lock("index", s(10)).shared().await.unwrap();
@@ -121,7 +121,7 @@ fn shared_lock_can_be_transferred_to_another_manager() {
 
 /// If a manager fences all locks by default, its shared locks succeed but have no fencing token.
 #[test]
-fn shared_lock_rejects_fencing_semaphores_and_unsupported_backends() {
+fn shared_lock_is_rejected_with_fencing_or_a_semaphore_or_an_unsupported_backend() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let invalid = |error: Result<Lock, Error>| match error {

@@ -46,7 +46,7 @@ fn simultaneous_try_locks_have_one_winner_with_random_latencies() {
 }
 
 #[test]
-fn repeated_split_votes_end_in_a_no_quorum_error() {
+fn try_lock_fails_with_no_quorum_when_competing_clients_keep_splitting_the_vote() {
     Harness::new(3).test(async |harness| {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(1)));
         // Simulates two other clients that always occupy one node each. Their lock tokens keep changing, so
@@ -69,7 +69,7 @@ fn repeated_split_votes_end_in_a_no_quorum_error() {
 }
 
 #[test]
-fn try_lock_reports_a_majority_holder_after_one_round_trip() {
+fn try_lock_fails_in_one_round_trip_when_another_client_holds_most_nodes() {
     Harness::new(3).test(async |harness| {
         let _held = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(40)));
@@ -80,7 +80,7 @@ fn try_lock_reports_a_majority_holder_after_one_round_trip() {
 }
 
 #[test]
-fn try_lock_reports_a_minority_holder_quickly_despite_a_long_node_timeout() {
+fn try_lock_fails_quickly_when_one_node_is_down_and_another_has_the_key() {
     Harness::new(3).test(async |harness| {
         harness.nodes[0].shut_down();
         harness.nodes[1].set("x", "holder", s(600));

@@ -60,7 +60,7 @@ async fn end_lock(harness: &Harness, how: &str, mut lock: Lock) -> Option<Lock> 
 }
 
 #[test]
-fn next_queued_call_acquires_however_the_lock_ends() {
+fn next_queued_call_acquires_no_matter_how_the_previous_lock_ends() {
     for (how, keys_remain_ms) in WAYS_TO_END {
         let harness = Harness::new(3);
         harness.run(async {
@@ -100,7 +100,7 @@ fn next_queued_call_acquires_however_the_lock_ends() {
 }
 
 #[test]
-fn queued_call_proceeds_exactly_when_the_holders_validity_ends() {
+fn queued_call_proceeds_exactly_when_the_current_lock_stops_being_valid() {
     for extended in [false, true] {
         let harness = Harness::new(3);
         harness.run(async {

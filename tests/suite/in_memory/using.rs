@@ -25,7 +25,7 @@ fn run_with_stolen_lock(ttl: Duration) -> (Result<(), Error>, Duration) {
 }
 
 #[test]
-fn using_cancels_the_closure_when_the_lock_is_stolen() {
+fn using_method_cancels_its_closure_when_another_client_overwrites_the_lock() {
     for (ttl, validity) in [(s(1), ms(988)), (s(2), ms(1_978))] {
         let (result, took) = run_with_stolen_lock(ttl);
         assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
@@ -35,7 +35,7 @@ fn using_cancels_the_closure_when_the_lock_is_stolen() {
 }
 
 #[test]
-fn using_cancels_the_closure_when_validity_ends_despite_node_faults() {
+fn using_method_cancels_its_closure_on_time_when_failing_nodes_let_the_lock_expire() {
     let faults: [fn(&Harness); 4] = [
         |harness| harness.nodes.iter().for_each(|node| node.stop()),
         |harness| harness.nodes.iter().for_each(|node| node.shut_down()),
@@ -94,7 +94,7 @@ fn closure_that_handles_the_lost_lock_returns_its_own_result() {
 }
 
 #[test]
-fn using_returns_the_closures_result_even_if_the_unlock_fails() {
+fn using_method_returns_the_result_of_its_closure_even_if_the_unlock_fails() {
     let harness = Harness::new(3);
     harness.run(async {
         let nodes = harness.nodes.clone();
@@ -107,7 +107,7 @@ fn using_returns_the_closures_result_even_if_the_unlock_fails() {
 }
 
 #[test]
-fn using_does_not_wait_for_a_hanging_extension_after_the_closure_ends() {
+fn using_method_does_not_wait_for_a_hanging_extension_after_its_closure_ends() {
     // If one node hangs, `using` returns as soon as the closure ends. If all nodes hang, it waits only for
     // the unlock to time out, which takes 300 ms.
     for (hanging, max_delay) in [(1, ms(0)), (3, ms(300))] {
@@ -132,7 +132,7 @@ fn using_does_not_wait_for_a_hanging_extension_after_the_closure_ends() {
 }
 
 #[test]
-fn using_extends_the_lock_every_third_to_half_of_its_ttl() {
+fn using_method_extends_the_lock_two_to_three_times_per_ttl() {
     let harness = Harness::new(3);
     harness.run(async {
         let runtime = harness.runtime.clone();
@@ -187,7 +187,7 @@ fn lock_survives_one_failed_extension() {
 }
 
 #[test]
-fn using_leaves_no_tasks_or_timers_behind() {
+fn using_method_does_not_leave_tasks_or_timers_behind() {
     for work_time in [ms(1), ms(333), ms(334), ms(5_000)] {
         let harness = Harness::new(3);
         harness.run(async {
@@ -205,7 +205,7 @@ fn using_leaves_no_tasks_or_timers_behind() {
 }
 
 #[test]
-fn cancelling_using_drops_the_closure_and_releases_the_lock() {
+fn cancelling_the_using_method_drops_its_closure_and_releases_the_lock() {
     let harness = Harness::new(3);
     harness.run(async {
         let (guard, runtime) = (DropFlag::default(), harness.runtime.clone());
@@ -224,7 +224,7 @@ fn cancelling_using_drops_the_closure_and_releases_the_lock() {
 }
 
 #[test]
-fn using_accepts_the_same_options_as_lock() {
+fn using_method_accepts_the_same_options_as_the_lock_method() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
@@ -255,7 +255,7 @@ fn using_accepts_the_same_options_as_lock() {
 }
 
 #[test]
-fn using_is_send_when_its_closure_is_send() {
+fn future_of_the_using_method_implements_send_when_its_closure_does() {
     fn assert_send<T: Send + 'static>(future: T) -> T {
         future
     }
@@ -273,7 +273,7 @@ fn using_is_send_when_its_closure_is_send() {
 }
 
 #[test]
-fn using_loses_the_lock_when_max_hold_is_reached() {
+fn using_method_loses_the_lock_when_the_maximum_hold_time_is_reached() {
     for (ttl, hold_limit) in [(s(1), s(5)), (s(10), s(5)), (s(4), s(5))] {
         let harness = Harness::new(3);
         harness.run(async {
@@ -377,7 +377,7 @@ enum End {
 }
 
 #[test]
-fn dropped_lock_stays_held_until_its_leases_are_dropped_or_it_expires() {
+fn dropped_lock_stays_held_until_it_expires_or_all_handles_to_it_are_dropped() {
     for end in [End::CallIsDropped, End::ClosureReturns, End::GuardIsDropped, End::LockIsDropped] {
         // In the first case, the task drops its lease before the lock expires. In the second, the lock
         // expires first.
@@ -428,7 +428,7 @@ fn dropped_lock_stays_held_until_its_leases_are_dropped_or_it_expires() {
 }
 
 #[test]
-fn explicit_unlock_releases_the_lock_even_while_a_lease_exists() {
+fn explicit_unlock_releases_the_lock_even_while_another_handle_to_it_exists() {
     let harness = Harness::new(3);
     harness.run(async {
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();

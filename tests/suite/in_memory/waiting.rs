@@ -189,7 +189,7 @@ fn contended_attempt_waits_for_a_node_that_has_recovered() {
 }
 
 #[test]
-fn held_lock_is_reported_as_contended_in_any_reply_order_with_a_node_down() {
+fn with_one_node_down_a_held_lock_is_reported_whichever_node_replies_first() {
     for slow in 1..3 {
         let harness = Harness::new(3);
         harness.run(async {
@@ -207,7 +207,7 @@ fn held_lock_is_reported_as_contended_in_any_reply_order_with_a_node_down() {
 /// If the first call marked the nodes as unresponsive, the second call would abandon its first attempt as
 /// soon as node 0 refused it.
 #[test]
-fn timeout_shortened_by_a_tiny_ttl_does_not_mark_nodes_unresponsive() {
+fn nodes_are_not_marked_unresponsive_for_missing_a_timeout_shortened_by_a_tiny_ttl() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[0].set("x", "other", s(60));
@@ -416,7 +416,7 @@ fn only_the_last_attempt_waits_for_a_node_that_cannot_change_the_outcome() {
 }
 
 #[test]
-fn decided_outcome_is_returned_without_waiting_for_an_unresponsive_node() {
+fn call_does_not_wait_for_an_unresponsive_node_once_a_majority_has_decided() {
     let harness = Harness::new(3);
     harness.run(async {
         let redlock = harness.redlock();
@@ -444,7 +444,7 @@ fn decided_outcome_is_returned_without_waiting_for_an_unresponsive_node() {
 }
 
 #[test]
-fn call_that_outlasts_the_managers_retry_delays_repeats_the_last_delay() {
+fn call_repeats_the_last_delay_when_the_retry_delays_of_its_manager_run_out() {
     let harness = Harness::new(3);
     harness.run(async {
         let _held = harness.redlock().lock("x", s(600)).await.unwrap();
@@ -487,7 +487,7 @@ fn last_attempt_cut_short_by_the_deadline_still_reports_contention() {
 /// The two working nodes reject every request. One of them replies slightly later, so the call must wait for
 /// that reply to learn that retrying is pointless.
 #[test]
-fn retry_forever_stops_when_a_majority_rejects_and_one_node_is_down() {
+fn unlimited_retries_stop_on_permanent_errors_from_a_majority_even_with_a_node_down() {
     let harness = Harness::new(3);
     harness.run(async {
         harness.nodes[0].shut_down();
@@ -526,7 +526,7 @@ fn default_call_takes_at_most_five_node_timeouts_plus_retry_delays() {
 }
 
 #[test]
-fn managers_acquire_timeout_is_the_default_for_all_its_calls() {
+fn acquire_timeout_of_a_lock_manager_is_the_default_for_all_its_calls() {
     let harness = Harness::new(3);
     harness.run(async {
         let held = harness.redlock().lock("x", s(600)).await.unwrap();

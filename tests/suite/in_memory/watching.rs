@@ -133,7 +133,7 @@ fn waiter_is_notified_even_if_a_minority_of_nodes_has_failed() {
 }
 
 #[test]
-fn cancelled_or_timed_out_waiter_leaves_no_watch_behind() {
+fn waiter_stops_watching_the_keys_when_it_is_cancelled_or_times_out() {
     let harness = Harness::new(3);
     let (holder, waiter) = (harness.redlock(), waiter(&harness));
     harness.run(async {
@@ -247,7 +247,7 @@ fn measure_wait(notifications: Notifications) -> (Duration, u32, usize) {
 /// for only a short time, in case a real release follows. After that, its watch verifies that the keys are
 /// free.
 #[test]
-fn notifications_are_verified_after_a_false_alarm() {
+fn after_a_false_release_notification_a_waiter_checks_the_keys_before_retrying() {
     let harness = Harness::seeded(1, 1);
     let eager = Watches::default();
     let waiter = notifying_builder(&harness, Notifications::Accurate, &eager).build().unwrap();
@@ -310,7 +310,7 @@ fn waiter_is_notified_even_if_servers_close_idle_connections() {
 /// Another manager keeps all permits of a semaphore alive. Every extension changes a watched key, so it could
 /// wake the waiter. The test compares the number of requests with and without a waiter.
 #[test]
-fn waiter_does_not_retry_at_every_extension_by_a_holder() {
+fn waiter_does_not_retry_every_time_the_holder_extends_the_lock() {
     for permits in [1, 20] {
         let requests = [false, true].map(|waits| {
             let harness = Harness::new(3);
@@ -446,7 +446,7 @@ fn default_retry_delay_grows_while_notifications_are_available() {
 }
 
 #[test]
-fn grown_retry_delay_is_reset_when_notifications_fail() {
+fn waiter_returns_to_short_retry_delays_when_release_notifications_fail() {
     let harness = Harness::new(3);
     harness.run(async {
         let (redlock, other) = (harness.redlock(), harness.redlock());

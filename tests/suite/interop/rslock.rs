@@ -107,7 +107,7 @@ async fn rslock_waits_for_our_lock_and_acquires_it_after_release() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dropping_releases_our_lock_but_not_an_rslock_guard() {
+async fn our_lock_is_released_on_drop_but_an_rslock_lock_is_not() {
     let harness = Harness::start();
     let ours = harness.ours();
     drop(ours.lock("a", TTL).await.unwrap());
@@ -120,7 +120,7 @@ async fn dropping_releases_our_lock_but_not_an_rslock_guard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn inspect_reads_binary_lock_tokens_written_by_rslock() {
+async fn inspect_method_reads_binary_lock_tokens_written_by_rslock() {
     let servers = Server::start_some(3);
     let held = manager(&servers).lock("a", TTL).await.unwrap();
     assert!(eventually(SOON, || servers.iter().all(|server| server.calls("set") > 0)).await);

@@ -92,7 +92,7 @@ fn waiter_acquires_the_lock_when_it_is_released() {
 /// The closure runs until the lock has been extended four times. Extensions are between a third and a half of
 /// the TTL apart, so the closure outlasts the original TTL.
 #[test]
-fn using_extends_the_lock_for_longer_than_its_ttl() {
+fn using_method_keeps_the_lock_alive_beyond_its_original_ttl() {
     let servers = Server::start_some(3);
     let ttl = Duration::from_secs(4);
     let redlock = manager(&servers).node_timeout(TTL).build().unwrap();

@@ -192,7 +192,7 @@ fn manager_works_on_any_runtime_wherever_it_was_created(
 }
 
 #[rstest]
-fn locks_and_guards_work_after_their_runtime_shuts_down(
+fn locks_and_their_automatic_extension_work_after_their_runtime_shuts_down(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
     #[values(current_thread, multi_thread)] runtime: fn() -> Runtime,
 ) {
@@ -288,7 +288,7 @@ fn short_lived_runtimes_can_share_a_manager_concurrently(
 }
 
 #[test]
-fn releasing_from_a_plain_thread_leaves_one_connection_per_server() {
+fn releasing_from_a_thread_outside_the_runtime_leaves_one_connection_per_server() {
     run_with_timeout(|| {
         let runtime = multi_thread();
         let harness = Harness::on(&runtime, Nodes::Servers);
@@ -312,7 +312,7 @@ fn releasing_from_a_plain_thread_leaves_one_connection_per_server() {
 /// that node. Those requests never finish, because their runtime stalls. The client must still try the node
 /// again once it has recovered.
 #[test]
-fn recovered_node_is_used_despite_requests_on_a_stalled_runtime() {
+fn recovered_node_is_used_again_although_old_requests_hang_on_a_stalled_runtime() {
     run_with_timeout(|| {
         let (first, other) = (current_thread(), multi_thread());
         let harness = Harness::on(&other, Nodes::Memory);
@@ -333,7 +333,7 @@ fn recovered_node_is_used_despite_requests_on_a_stalled_runtime() {
 /// A closure that awaits a timer and then blocks may be running on the worker that was driving tokio's timers
 /// for all tasks. The lock must be extended even then.
 #[rstest]
-fn lock_is_extended_while_the_using_closure_blocks_a_worker(
+fn using_method_extends_the_lock_while_its_closure_blocks_a_worker_thread(
     #[values(false, true)] holds_other_lock: bool,
     #[values(false, true)] awaits_first: bool,
 ) {
@@ -393,7 +393,7 @@ fn call_started_on_a_stalled_runtime_continues_on_another(
 }
 
 #[rstest]
-fn requests_time_out_after_the_first_runtime_stalls_or_ends(
+fn timeouts_still_work_after_the_runtime_that_created_the_manager_stalls_or_ends(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
     #[values(false, true)] ended: bool,
 ) {
@@ -439,7 +439,7 @@ fn locks_dropped_right_before_their_runtime_ends_are_released(
 }
 
 #[rstest]
-fn locks_dropped_on_a_plain_thread_while_their_runtime_is_idle_are_released(
+fn lock_dropped_outside_its_runtime_is_released_while_that_runtime_is_idle(
     #[values(Nodes::Memory, Nodes::Servers)] nodes: Nodes,
 ) {
     run_with_timeout(move || {

@@ -221,7 +221,7 @@ async fn assert_needs_permissions(adapter: Adapter, servers: &[Server], url: &st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn database_cluster_and_sentinel_urls_need_their_documented_permissions() {
+async fn urls_for_a_database_or_cluster_or_sentinel_need_the_documented_permissions() {
     let servers = [Server::start()];
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
         assert_needs_permissions(adapter, &servers, &format!("{}/3", url(&servers[0])), &["+select"]).await;

@@ -91,7 +91,7 @@ async fn redis_rs_cluster_backend_conforms() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn plain_tcp_backend_conforms() {
+async fn builtin_tcp_backend_conforms() {
     let node = RealNode::start();
     let open = || Node::tcp("127.0.0.1", node.server().port(), Login::default());
     assert_conforms(&node, &open(), &open()).await;

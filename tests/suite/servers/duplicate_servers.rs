@@ -66,7 +66,7 @@ async fn server_listed_under_two_names_votes_once() {
 }
 
 #[test]
-fn run_command_fails_if_all_nodes_are_the_same_server() {
+fn cli_run_command_fails_if_all_nodes_are_the_same_server() {
     let server = Server::start();
     let nodes = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", server.port()));
     let ended = CommandLine::without_nodes("run x")
@@ -79,7 +79,7 @@ fn run_command_fails_if_all_nodes_are_the_same_server() {
 }
 
 #[test]
-fn status_command_counts_a_duplicate_server_once() {
+fn cli_status_command_counts_a_duplicate_server_once() {
     let (server, unreachable) = (Server::start(), ReservedPort::new());
     let nodes = urls(&server, "", &format!("127.0.0.1:{}", unreachable.number()));
     let ended = CommandLine::without_nodes("status x y").variable("REDLOCK_NODES", &nodes.join(" ")).finish();
@@ -117,7 +117,7 @@ async fn restarted_server_is_identified_again_before_it_votes() {
 /// A DNS name or a service with a fixed address can start pointing to a different server at any time. The
 /// test imitates this by redirecting a proxy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_redirected_to_another_nodes_server_loses_its_vote() {
+async fn node_loses_its_vote_when_redirected_to_the_server_of_another_node() {
     let (servers, unreachable) = (Server::start_some(2), ReservedPort::new());
     for adapter in ADAPTERS {
         let moving = Proxy::to(&servers[1]);
@@ -137,7 +137,7 @@ async fn node_redirected_to_another_nodes_server_loses_its_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn duplicate_server_is_not_detected_without_info_permission() {
+async fn duplicate_server_is_not_detected_without_permission_for_the_info_command() {
     let (server, unreachable) = (Server::start(), ReservedPort::new());
     let unreachable = format!("127.0.0.1:{}", unreachable.number());
     let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~*"];

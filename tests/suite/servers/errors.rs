@@ -123,7 +123,9 @@ async fn sentinel_is_distinguished_from_a_server_without_scripts(#[values(RedisR
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn error_names_a_key_without_expiry_that_blocks_a_majority(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn error_says_which_key_has_no_expiry_if_it_blocks_a_majority_of_servers(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+) {
     let servers = Server::start_some(3);
     let redlock = adapter.manager(&servers).build().unwrap();
     let words = "key \"b\" has no expiry";

@@ -94,8 +94,9 @@ async fn held_lock_is_reported_as_contended_despite_a_dead_minority() {
     }
 }
 
+/// The failed attempt must not leave a key on the paused node after that node resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn paused_node_neither_hangs_a_contended_attempt_nor_keeps_a_stale_key() {
+async fn attempt_on_a_held_lock_fails_promptly_although_one_node_is_paused() {
     let servers = Server::start_some(3);
     let node_timeout = Duration::from_millis(500);
     let redlock = manager(&servers).node_timeout(node_timeout).build().unwrap();
@@ -190,7 +191,7 @@ async fn manager_recovers_when_a_majority_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn extension_restores_the_key_on_a_node_that_lost_it() {
+async fn extending_a_lock_recreates_its_key_on_a_node_that_lost_it() {
     let mut servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     let mut lock = redlock.lock(["a", "b"], TTL).await.unwrap();
@@ -238,8 +239,9 @@ async fn lock_survives_a_restart_of_servers_with_persistence() {
     assert!(eventually(SOON, || everywhere(&servers, "a", None)).await);
 }
 
+/// The outcome is `Released` after `SCRIPT FLUSH` and `NotHeld` after `FLUSHALL`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unlock_reports_released_after_script_flush_and_not_held_after_flushall() {
+async fn unlock_reports_whether_the_lock_survived_a_flush_command() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).build().unwrap();
     for (flush, found) in

@@ -344,7 +344,7 @@ async fn counters_are_exact_up_to_the_maximum_and_never_exceed_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn proposal_is_capped_at_one_second_ahead_of_the_server_clock() {
+async fn token_from_a_fast_client_clock_is_capped_one_second_past_the_server_clock() {
     let server = Server::start();
     let now = || u64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_micros()).unwrap();
     let a = Client::of(&server, 'a');
@@ -360,7 +360,7 @@ async fn proposal_is_capped_at_one_second_ahead_of_the_server_clock() {
 /// A server can lose a counter, for example through eviction (see `docs/fencing.md`). The current holder
 /// restores the counter by raising it. Otherwise the next grant starts from the client's proposal, or from 1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_counter_restarts_unless_the_holder_restores_it() {
+async fn deleted_counter_starts_over_unless_the_lock_holder_recreates_it() {
     let server = Server::start();
     let [a, b] = ['a', 'b'].map(|digit| Client::of(&server, digit));
     assert_eq!(a.acquire("x", 100).await.unwrap(), 100);

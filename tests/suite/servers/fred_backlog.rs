@@ -42,8 +42,9 @@ async fn fill_backlog(node: &FredBackend, key: &str) {
     panic!("the node has passed 12,000 requests to fred without a reply");
 }
 
+/// Acquire requests that are refused for the same reason must never be sent.
 #[tokio::test]
-async fn full_backlog_refuses_requests_and_a_refused_release_is_retried() {
+async fn release_refused_because_of_too_many_unanswered_requests_is_retried_later() {
     let server = Server::start();
     let node = over_a_client(&server.url()).await;
     let redlock = manager(&node);
@@ -62,7 +63,7 @@ async fn full_backlog_refuses_requests_and_a_refused_release_is_retried() {
 }
 
 #[tokio::test]
-async fn full_backlog_is_cleared_when_the_client_reconnects() {
+async fn unanswered_requests_stop_counting_toward_the_limit_when_the_client_reconnects() {
     let mut server = Server::start();
     let node = over_a_client(&server.url()).await;
     server.pause();
@@ -75,7 +76,7 @@ async fn full_backlog_is_cleared_when_the_client_reconnects() {
 }
 
 #[tokio::test]
-async fn full_backlog_of_one_master_leaves_the_other_masters_available() {
+async fn too_many_unanswered_requests_to_one_master_do_not_block_other_masters() {
     let cluster = Cluster::start(2, &[]);
     // Keep the running primary from detecting that the other primary is paused. It would otherwise answer
     // every request with `CLUSTERDOWN`.

@@ -14,7 +14,7 @@ const SOON: Duration = Duration::from_secs(10);
 /// second receiver of the same parts must not get the lock. When a third client then acquires the lock, the
 /// first receiver's pending releases must not delete that client's keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redelivered_parts_yield_no_second_lock_after_a_failed_unlock() {
+async fn serialized_lock_cannot_be_taken_over_twice_even_after_a_failed_unlock() {
     let servers = Server::start_some(3);
     let manager = || manager(&servers).node_timeout(Duration::from_secs(2)).build().unwrap();
     let (giver, first, second, third) = (manager(), manager(), manager(), manager());

@@ -34,7 +34,7 @@ async fn node_reports_the_holder_and_remaining_ttl_of_each_key() {
 }
 
 #[tokio::test]
-async fn inspect_shows_foreign_values_and_rejects_other_key_types() {
+async fn inspecting_shows_strings_written_by_other_programs_and_rejects_other_key_types() {
     let server = Server::start();
     let node = RedisBackend::open(server.url()).unwrap();
     server.command::<()>(&["SET", "eternal", "\u{e9}t\u{e9} of another client"]);

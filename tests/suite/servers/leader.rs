@@ -22,7 +22,7 @@ const TTL: Duration = Duration::from_secs(3);
 const LONG: Duration = Duration::from_secs(30);
 
 #[test]
-fn killed_leader_is_replaced_with_a_higher_term() {
+fn killed_leader_is_replaced_by_a_leader_with_a_higher_term_number() {
     let servers = Server::start_some(3);
     let mut candidates = Candidates::start(&servers, 3);
     let first = candidates.next_leader();

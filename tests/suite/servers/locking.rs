@@ -186,7 +186,7 @@ async fn unlock_succeeds_after_script_flush() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lock_can_be_transferred_once_through_serialized_parts() {
+async fn serialized_lock_can_be_taken_over_by_another_client_only_once() {
     let servers = Server::start_some(3);
     let ours = manager(&servers).build().unwrap();
     let theirs = manager(&servers).build().unwrap();

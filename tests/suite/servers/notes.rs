@@ -52,7 +52,7 @@ async fn read_notes(node: &dyn LockBackend, names: impl Into<Resources>) -> Vec<
 
 /// Also checks that a `Contended` error includes the holder's note if the failing client uses notes too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn note_is_stored_extended_and_removed_with_its_lock() {
+async fn note_describing_the_holder_lives_exactly_as_long_as_its_lock() {
     let servers = Server::start_some(3);
     let redlock = manager(&servers).note("build-3 pid 42: \u{e9}t\u{e9}").build().unwrap();
     for names in [&["x"][..], &["{x}:1", "{x}:2"]] {
@@ -84,7 +84,7 @@ async fn note_is_stored_extended_and_removed_with_its_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn different_names_never_share_a_note_key() {
+async fn different_resources_never_store_their_notes_in_the_same_key() {
     let server = Server::start();
     let node = Adapter::RedisRs.open(&server.url());
     let names: Vec<&str> = NAMES.into_iter().chain(NAMES_WITH_STRAY_BRACE).collect();
@@ -245,7 +245,7 @@ async fn locks_work_without_permission_for_note_keys() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_new_reader_or_writer_replaces_the_note() {
+async fn each_new_reader_or_writer_replaces_the_note_that_describes_the_holder() {
     let servers = Server::start_some(3);
     let lock = |note: &str| manager(&servers).note(note).build().unwrap().lock("x", TTL);
     let note = |text: &'static str| {

@@ -104,7 +104,7 @@ async fn release_never_overtakes_its_acquire_while_connecting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn release_never_overtakes_its_acquire_when_tokio_budget_is_exhausted() {
+async fn release_never_overtakes_its_acquire_when_tokio_forces_the_task_to_yield() {
     let (server, background) = (Server::start(), Background::default());
     let redlock = redlock(&background, &server);
     redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();

@@ -87,7 +87,7 @@ async fn attempt_with_late_probe(redlock: &Redlock, proxy: &Proxy) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn server_can_still_vote_after_a_probe_times_out() {
+async fn server_can_still_vote_after_a_query_for_its_uptime_times_out() {
     let server = Server::start();
     let first = ADAPTERS[0].manager([&server]).max_ttl(MAX_TTL).build().unwrap();
     first.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap().unlock().await.unwrap();
@@ -107,7 +107,7 @@ async fn server_can_still_vote_after_a_probe_times_out() {
 /// `unknown_uptime_votes` exempts servers that refuse to report their uptime. It must not exempt a server
 /// whose reply to the probe was merely late.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn probe_timeout_does_not_disable_the_restart_guard() {
+async fn recently_restarted_server_cannot_vote_even_if_its_uptime_query_times_out() {
     let run = async |adapter: Adapter| {
         let mut server = Server::start();
         let proxy = Proxy::to(&server);
@@ -175,7 +175,7 @@ fn without_info_in_scripts(uptime: &Arc<AtomicU64>) -> Fake {
 /// The proxy in Redis Enterprise keeps client connections open while the server restarts. The client must
 /// therefore notice the restart from the uptime alone, without a broken connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn restart_behind_a_proxy_is_detected_with_plain_info() {
+async fn restart_behind_a_proxy_is_detected_by_sending_the_info_command_directly() {
     for adapter in ADAPTERS {
         let uptime = Arc::new(AtomicU64::new(1_000));
         let server = without_info_in_scripts(&uptime);
@@ -194,7 +194,7 @@ async fn restart_behind_a_proxy_is_detected_with_plain_info() {
 /// Without `max_ttl` the client does not need the uptime, so it backs off when probes keep failing. Only
 /// redis-rs is tested, because fred cannot connect through a proxy that closes the connection on `INFO`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn probes_back_off_if_a_proxy_disconnects_on_info() {
+async fn info_command_is_sent_less_often_if_it_makes_a_proxy_disconnect() {
     let server = Fake::start(|command| match &*command.words[0] {
         "INFO" => fake::Reply::Close,
         "EVAL" if !command.is_lock_request() => fake::Reply::say("$28\r\nrefused:ERR not from scripts"),
@@ -212,7 +212,7 @@ async fn probes_back_off_if_a_proxy_disconnects_on_info() {
 /// `unknown_uptime_votes` applies only if the server's reply shows that it does not report its uptime. Here
 /// the probe gets an integer, which may be the reply to a different request, so the guard stays on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unexpected_probe_reply_does_not_disable_the_restart_guard() {
+async fn server_cannot_vote_after_an_unexpected_reply_to_its_uptime_query() {
     for adapter in ADAPTERS {
         let server = Fake::start(|command| match &*command.words[0] {
             "EVAL" if !command.is_lock_request() => fake::Reply::say(":1"),

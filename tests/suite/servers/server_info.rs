@@ -92,7 +92,7 @@ async fn primary_restarted_from_a_snapshot_is_not_reported_as_promoted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn safe_servers_only_notices_a_configuration_change_within_seconds() {
+async fn optional_safety_check_notices_a_changed_server_configuration_within_seconds() {
     let server = Server::start_durable();
     let (plain, guarded) = (
         ADAPTERS.map(|adapter| adapter.manager([&server])),
@@ -137,7 +137,7 @@ async fn replicas_and_promoted_replicas_are_reported_as_risks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn safe_servers_only_rejects_evicting_and_non_persistent_servers() {
+async fn optional_safety_check_rejects_servers_that_evict_keys_or_lack_persistence() {
     let durable = Server::start_durable();
     let evicts = Server::start_with(&[
         "--appendonly",

@@ -85,7 +85,7 @@ async fn readers_need_exactly_the_documented_permissions() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scripts_are_sent_in_full_only_once_and_after_a_flush() {
+async fn full_script_text_is_sent_again_only_after_the_script_cache_is_flushed() {
     let servers = Server::start_some(3);
     let redlock = Adapter::RedisRs.manager(&servers).node_timeout(SOON).build().unwrap();
     let send_all = async || {
@@ -191,7 +191,7 @@ async fn waiting_for_an_exclusive_lock_never_touches_reader_keys() {
 /// The servers restart one by one and lose their keys, while other clients wait for the locks. The locks with
 /// `min_hold` stand for scheduled jobs that must run only once per period.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shared_and_min_hold_locks_survive_a_rolling_restart() {
+async fn shared_locks_and_locks_with_a_minimum_hold_time_survive_a_rolling_restart() {
     let ttl = Duration::from_secs(3);
     let mut servers = Server::start_some(3);
     let redlock = |adapter: Adapter| adapter.manager(&servers).build().unwrap();

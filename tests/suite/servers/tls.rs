@@ -269,7 +269,7 @@ fn cluster_client_with_tls_works_as_a_node() {
 }
 
 #[test]
-fn open_tls_rejects_a_plain_url_or_malformed_certificate() {
+fn open_tls_function_rejects_an_unencrypted_url_or_a_malformed_certificate() {
     let certificates = Authority::new().certificates(None);
     assert!(RedisBackend::open_tls("redis://127.0.0.1", certificates).is_err());
     let nonsense =

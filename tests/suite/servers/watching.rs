@@ -149,7 +149,9 @@ fn watch_survives_the_shutdown_of_another_runtime(#[values(RedisRs, Fred)] adapt
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watch_requires_acl_permissions_and_remembers_a_rejection(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn watching_without_acl_permission_is_rejected_without_reconnecting_each_time(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+) {
     let server = Server::start();
     let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~a", "+get", "+ping"];
     let url = format!("redis://locker:secret@{}", server.address());
@@ -251,7 +253,7 @@ fn manager_with_long_delay(adapter: Adapter, servers: &[Server]) -> Redlock {
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiter_wakes_when_another_librarys_lock_is_released_or_expires(
+async fn waiter_wakes_when_a_lock_from_another_library_is_released_or_expires(
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {
     let servers = Server::start_some(3);
@@ -288,7 +290,7 @@ async fn waiter_wakes_when_another_librarys_lock_is_released_or_expires(
 /// The Redis user has the permissions to acquire locks, but not the permission for `CLIENT TRACKING`.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiter_falls_back_to_retry_delays_without_tracking_permission(
+async fn waiter_polls_if_it_lacks_permission_for_the_client_tracking_command(
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {
     let servers = Server::start_some(3);

@@ -52,7 +52,7 @@ fn checker_detects_two_holders_when_all_nodes_lose_their_data() {
 }
 
 #[test]
-fn survivable_faults_cause_no_violation() {
+fn mutual_exclusion_holds_under_the_faults_that_redlock_is_designed_to_tolerate() {
     let Report { verdict, complaints, .. } = short_run(Fault::survivable(), None);
     assert_eq!(verdict.violations, []);
     assert!(verdict.holds > 0 && verdict.writes > 0, "{verdict:?}");

@@ -36,7 +36,7 @@ async fn tokens_stay_unique_and_ordered_when_lock_keys_are_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn larger_quorum_and_restart_guard_keep_tokens_ordered_across_restarts() {
+async fn tokens_stay_ordered_with_a_larger_quorum_if_restarted_servers_wait_before_voting() {
     let plan = Plan { nodes: 5, restarts: true, ..plan(8, None) };
     assert_no_violations(&plan, |report| report.acquires > 0 && report.restarts > 0).await;
 }

@@ -67,7 +67,7 @@ fn out_of_order_fencing_tokens_are_detected_when_nodes_lose_counters() {
 }
 
 #[test]
-fn synchronized_clocks_keep_most_contended_fenced_locks_to_one_round_trip() {
+fn with_synchronized_clocks_most_fenced_locks_take_one_round_trip_despite_contention() {
     let slow_fraction = |clients, clocks_off| {
         let duration = Duration::from_secs(1);
         let [one, two, more] =
@@ -88,7 +88,7 @@ fn two_holders_are_detected_after_data_loss_or_clock_faults() {
 }
 
 #[test]
-fn restart_guard_prevents_two_holders_when_nodes_restart_empty() {
+fn mutual_exclusion_holds_if_nodes_that_restart_empty_wait_before_voting() {
     let faults = Faults::survivable().with(Fault::Forget);
     let run = |seed| Run::new(seed, faults);
     assert!(

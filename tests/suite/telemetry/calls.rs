@@ -55,7 +55,7 @@ fn lock_call_has_one_span_with_outcome_attempts_and_votes(
 }
 
 #[test]
-fn fencing_token_appears_in_the_span_and_done_event() {
+fn fencing_token_appears_in_the_span_and_the_final_event_of_a_lock_call() {
     let harness = Harness::new(3);
     let (lock, capture) =
         Capture::of(&harness, async { harness.redlock().lock("x", s(10)).fenced().await.unwrap() });
@@ -65,7 +65,7 @@ fn fencing_token_appears_in_the_span_and_done_event() {
 }
 
 #[rstest]
-fn manager_label_appears_in_spans_and_info_and_warn_events(#[values("reports", "")] label: &str) {
+fn label_of_a_lock_manager_appears_in_its_spans_and_log_messages(#[values("reports", "")] label: &str) {
     let harness = Harness::new(4);
     let (_, capture) = Capture::of(&harness, async {
         // Add a second node for the first server, so that the manager also warns about a duplicate.
@@ -89,7 +89,7 @@ fn manager_label_appears_in_spans_and_info_and_warn_events(#[values("reports", "
 }
 
 #[test]
-fn failure_to_store_a_note_is_logged_at_debug_level() {
+fn failure_to_store_the_description_of_a_lock_holder_is_logged_at_debug_level() {
     let harness = Harness::new(1);
     let ((), capture) = Capture::of(&harness, async {
         let redlock = harness.redlock_over(|node| Noteless(node, NoteFailure::Fails));
@@ -124,7 +124,7 @@ fn duplicate_node_for_the_same_server_is_logged_once() {
 }
 
 #[test]
-fn restart_guard_logs_when_a_node_loses_and_regains_its_vote() {
+fn restarted_node_is_logged_when_it_loses_its_vote_and_when_it_regains_it() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         let redlock = harness.builder().max_ttl(s(30)).build().unwrap();
@@ -190,7 +190,7 @@ fn dropped_call_is_reported_as_cancelled_with_its_duration() {
 }
 
 #[test]
-fn extend_span_reports_extended_no_quorum_or_lost() {
+fn span_of_an_extend_call_reports_whether_it_succeeded_or_why_it_failed() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
@@ -240,7 +240,7 @@ fn unlock_span_reports_whether_the_lock_was_still_held() {
 }
 
 #[test]
-fn lock_kept_by_min_hold_is_not_reported_as_lost() {
+fn lock_left_to_expire_after_its_minimum_hold_time_is_not_reported_as_lost() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         let redlock = harness.redlock();
@@ -258,7 +258,7 @@ fn lock_kept_by_min_hold_is_not_reported_as_lost() {
 }
 
 #[test]
-fn lock_expiring_during_using_is_logged_as_lost_once() {
+fn lock_that_expires_while_its_closure_runs_is_logged_as_lost_once() {
     let harness = Harness::new(3);
     let (took, capture) = Capture::of(&harness, async {
         let (nodes, runtime) = (harness.nodes.clone(), harness.runtime.clone());

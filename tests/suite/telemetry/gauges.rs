@@ -27,7 +27,7 @@ fn held_by(harness: &Harness, exporter: &PrometheusHandle, labels: &str) -> (f64
 }
 
 #[rstest]
-fn held_lock_gauges_reset_however_the_lock_ends(
+fn gauges_of_held_locks_return_to_zero_no_matter_how_the_lock_ends(
     #[values(
         "unlocked",
         "dropped",
@@ -129,7 +129,7 @@ fn held_lock_gauges_combine_managers_with_the_same_label() {
 }
 
 #[test]
-fn transferred_lock_counts_as_held_from_the_time_of_from_parts() {
+fn transferred_lock_counts_as_held_from_when_its_new_holder_takes_it_over() {
     let harness = Harness::new(3);
     with_prometheus(|exporter| {
         harness.run(async {

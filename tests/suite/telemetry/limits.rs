@@ -91,7 +91,7 @@ fn long_outage_logs_one_failure_and_one_recovery_per_node() {
 }
 
 #[test]
-fn timeout_shortened_by_the_ttl_does_not_log_node_unhealthy() {
+fn node_is_not_logged_as_unhealthy_for_missing_a_timeout_shortened_by_the_ttl() {
     let harness = Harness::new(3);
     let (_, capture) = Capture::of(&harness, async {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(40)));

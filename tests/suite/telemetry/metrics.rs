@@ -14,7 +14,7 @@ use crate::{
 };
 
 #[test]
-fn counters_record_the_outcomes_of_calls_rounds_and_requests() {
+fn counters_record_the_outcome_of_each_call_and_attempt_and_node_request() {
     let harness = Harness::new(3);
     let ((), metrics) =
         with_recorded_metrics(|| harness.run(run_mixed_workload(&harness, &harness.redlock())));
@@ -69,7 +69,7 @@ fn duration_histograms_use_the_runtime_clock() {
 }
 
 #[test]
-fn min_hold_counts_as_kept_after_unlock_drop_or_using() {
+fn unlock_deferred_by_a_minimum_hold_time_is_counted_under_its_own_outcome() {
     let harness = Harness::new(3);
     let ((), metrics) = with_recorded_metrics(|| {
         harness.run(async {
@@ -107,7 +107,7 @@ fn extra_round_trips_for_fencing_tokens_are_counted() {
 }
 
 #[test]
-fn pending_releases_gauge_returns_to_zero() {
+fn gauge_of_pending_releases_returns_to_zero_when_their_retries_end() {
     // Drops a lock that the nodes fail to release, and returns each node's gauge `seconds` later. Unless
     // `keep_runtime` is set, the manager and its runtime are dropped before the gauges are read.
     let pending = |seconds: u64, keep_runtime: bool| {

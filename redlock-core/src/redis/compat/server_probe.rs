@@ -175,7 +175,7 @@ mod tests {
     use crate::{BackendErrorKind, redis::known_server::now};
 
     #[tokio::test]
-    async fn probe_result_applies_only_to_its_own_connection() {
+    async fn server_details_apply_only_to_the_connection_they_were_read_from() {
         let probe = ServerProbe::new();
         let ask = || ready(Ok(Some(ServerAnswer::parse(b"uptime_in_seconds:11", now(), now()))));
         probe.along_with(|| 1, ask, ready(Ok(()))).await.unwrap();

@@ -86,7 +86,7 @@ impl FakeLink {
 }
 
 #[tokio::test]
-async fn each_connection_is_probed_once() {
+async fn server_details_are_queried_once_per_connection() {
     let link = FakeLink::new();
     assert_eq!(link.id(), None);
     assert_eq!(link.request(Ok(1)).await, (true, 1));
@@ -100,7 +100,7 @@ async fn each_connection_is_probed_once() {
 }
 
 #[tokio::test]
-async fn request_that_reconnects_probes_the_new_connection_after_its_reply() {
+async fn server_details_are_queried_again_after_a_request_that_reconnected() {
     let link = FakeLink::new();
     assert_eq!(link.request(Ok(1)).await, (true, 1));
     let reconnecting = async {
@@ -112,7 +112,7 @@ async fn request_that_reconnects_probes_the_new_connection_after_its_reply() {
 }
 
 #[tokio::test]
-async fn stalled_probe_does_not_block_other_requests() {
+async fn stalled_query_for_server_details_does_not_block_other_requests() {
     let (server, probe_count) = (Arc::<KnownServer>::default(), AtomicU32::new(0));
     let stalled = server.run_with_probe(|| server.clone(), std::future::pending, async { Ok(()) });
     let mut stalled = std::pin::pin!(stalled);
@@ -130,7 +130,7 @@ async fn stalled_probe_does_not_block_other_requests() {
 }
 
 #[tokio::test]
-async fn rejected_probe_does_not_fail_the_request() {
+async fn request_succeeds_even_if_the_query_for_server_details_is_rejected() {
     let link = FakeLink::new();
     link.answer_with(Err(BackendErrorKind::Rejected));
     for _ in 0..10 {
@@ -146,7 +146,7 @@ async fn rejected_probe_does_not_fail_the_request() {
 /// A server that fails to answer a probe may only be slow or still loading its data, so a later probe can
 /// succeed.
 #[tokio::test]
-async fn unanswered_probe_is_repeated_while_the_uptime_is_needed() {
+async fn unanswered_query_for_server_details_is_repeated_while_the_uptime_is_needed() {
     for kind in [BackendErrorKind::Transient, BackendErrorKind::Indeterminate] {
         let link = FakeLink::new();
         link.answer_with(Err(kind));
@@ -161,7 +161,7 @@ async fn unanswered_probe_is_repeated_while_the_uptime_is_needed() {
 }
 
 #[tokio::test]
-async fn unanswered_probes_back_off_unless_the_uptime_is_needed() {
+async fn unanswered_queries_for_server_details_back_off_unless_the_uptime_is_needed() {
     let link = FakeLink::new();
     link.answer_with(Err(BackendErrorKind::Indeterminate));
     for _ in 0..1_000 {
@@ -181,7 +181,7 @@ async fn unanswered_probes_back_off_unless_the_uptime_is_needed() {
 }
 
 #[tokio::test]
-async fn probe_that_failed_while_connecting_is_repeated() {
+async fn query_for_server_details_is_repeated_if_it_failed_while_connecting() {
     let link = FakeLink::new();
     *link.next.lock().unwrap() = Some(link.server().for_next_connection());
     link.answer_with(Err(BackendErrorKind::Indeterminate));
@@ -198,7 +198,7 @@ async fn probe_that_failed_while_connecting_is_repeated() {
 /// If probes that fail during an outage counted towards the backoff, the server would rarely be probed after
 /// it came back.
 #[tokio::test]
-async fn probes_that_fail_during_an_outage_cause_no_backoff() {
+async fn failures_during_an_outage_do_not_delay_the_next_query_for_server_details() {
     let link = FakeLink::new();
     link.answer_with(Err(BackendErrorKind::Indeterminate));
     for _ in 0..1_000 {
@@ -212,7 +212,7 @@ async fn probes_that_fail_during_an_outage_cause_no_backoff() {
 /// A request that is cancelled never records its probe's result, so the next request must not rely on that
 /// probe.
 #[tokio::test]
-async fn next_request_probes_again_if_the_probing_request_was_cancelled() {
+async fn next_request_queries_server_details_again_if_the_first_request_was_cancelled() {
     let link = FakeLink::new();
     {
         let mut first = pin!(link.run_request(std::future::pending()));
@@ -238,7 +238,7 @@ async fn reconnecting_forgets_the_server_identity_and_uptime() {
 
 /// A probe that was in flight during a reconnection may have been answered by the server before it restarted.
 #[tokio::test]
-async fn probe_answer_from_the_old_connection_is_ignored_after_reconnecting() {
+async fn server_details_from_the_old_connection_are_ignored_after_reconnecting() {
     let (link, probe_count) = (FakeLink::new(), AtomicU32::new(0));
     let send_probe = || {
         let first = probe_count.fetch_add(1, Relaxed) == 0;
@@ -278,7 +278,7 @@ async fn run_probe(
 }
 
 #[tokio::test]
-async fn probe_falls_back_to_plain_info_if_the_script_is_refused() {
+async fn info_command_is_sent_directly_if_the_script_that_calls_it_is_refused() {
     use BackendErrorKind::{Indeterminate, Rejected, Transient};
 
     const REPORTS_UPTIME: Result<&str, BackendErrorKind> = Ok("uptime_in_seconds:11");
@@ -304,7 +304,7 @@ async fn probe_falls_back_to_plain_info_if_the_script_is_refused() {
 /// A server that refuses the probe script is often behind a proxy, which can keep the connection open while
 /// the server restarts. The restart guard therefore needs a fresh uptime for every request.
 #[tokio::test]
-async fn restart_guard_probes_with_every_request_when_using_plain_info() {
+async fn restart_detection_rereads_the_uptime_with_every_request_if_its_script_is_refused() {
     let (server, probe_count) = (Arc::<KnownServer>::default(), AtomicU32::new(0));
     let request = async |seconds: Option<u64>| {
         let send_probe = || {
@@ -332,7 +332,7 @@ async fn restart_guard_probes_with_every_request_when_using_plain_info() {
 }
 
 #[tokio::test]
-async fn server_that_hides_its_uptime_is_not_probed_again() {
+async fn server_that_hides_its_uptime_is_not_asked_for_it_again() {
     let link = FakeLink::new();
     link.answer_with(Ok(None));
     assert!(link.request(Ok(1)).await.0);
@@ -341,7 +341,7 @@ async fn server_that_hides_its_uptime_is_not_probed_again() {
 }
 
 #[test]
-fn failed_probe_does_not_erase_an_earlier_answer() {
+fn failed_query_for_server_details_does_not_erase_an_earlier_answer() {
     let server = KnownServer::default();
     server.known().record_probe(Ok(Some(ServerAnswer::parse(b"uptime_in_seconds:11", now(), now()))));
     for kind in [BackendErrorKind::Indeterminate, BackendErrorKind::Rejected] {

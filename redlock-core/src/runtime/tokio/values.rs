@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn caller_outside_tokio_borrows_a_multi_thread_value_only_if_allowed() {
+    fn caller_outside_tokio_can_opt_to_share_the_value_of_a_multi_thread_runtime() {
         let (current_thread, multi_thread) = (current_thread(), multi_thread());
         for (may_borrow, outside) in [((|| true) as fn() -> bool, 1), (|| false, 2)] {
             let values = PerRuntime::new(counting_factory());

@@ -55,7 +55,7 @@ fn model_detects_injected_bugs_in_multi_resource_locks() {
 
 #[test]
 #[ignore = "a large model, for a release build"]
-fn model_detects_injected_clock_deadline_and_restart_guard_bugs() {
+fn model_detects_injected_bugs_in_handling_clocks_and_deadlines_and_restarts() {
     let ahead = Setup { losses: 1, guard: 4, ..timed(8, &[0, 4]) };
     assert_detected::<3, 2>(LARGE, ahead, &[ProposalIsNotLimited]);
     let rolls_back = Setup { losses: 1, loss: Loss::Rollback, guard: 2, ..timed(7, &[0]) };

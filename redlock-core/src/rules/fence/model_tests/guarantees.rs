@@ -61,8 +61,9 @@ fn token_order_survives_data_loss_only_with_enough_quorum_overlap() {
     Fencing::<4, 2>::check(SMALL, Breaks, &[lossy(3, 2, Loss::All), lossy(2, 0, Loss::All)]);
 }
 
+/// The order also breaks if counters expire and tokens are not based on clocks.
 #[test]
-fn lost_counters_break_token_order_without_restart_guard_or_clocks() {
+fn losing_counters_breaks_token_order_if_restarted_servers_vote_immediately() {
     Fencing::<3, 2>::check(SMALL, Breaks, &[guarded(4, EXACT_CLOCKS, 0), expiring(6, NO_CLOCKS, 3)]);
 }
 
@@ -115,7 +116,7 @@ fn quorum_overlap_limits_the_tolerated_data_loss_in_large_models() {
 
 #[test]
 #[ignore = "a large model, for a release build"]
-fn token_order_needs_restart_guard_and_counter_ttl_to_cover_clock_skew() {
+fn token_order_needs_the_wait_after_restarts_and_counter_ttl_to_cover_clock_skew() {
     let all_lost = Setup { losses: 3, ..guarded(6, EXACT_CLOCKS, 2) };
     let holds = [
         guarded(7, EXACT_CLOCKS, 2),
