@@ -1,7 +1,7 @@
 //! Takes a server's URL or `host:port` address apart, without validating it.
 //!
-//! The command uses these functions to recognize words that look like servers, so that it can explain mistakes in
-//! a list of servers. The adapter validates each URL later, when it opens the server.
+//! The command uses these functions to recognize words that look like servers, so that it can explain
+//! mistakes in a list of servers. The adapter validates each URL later, when it opens the server.
 
 /// Returns whether `word` begins with the scheme of a Redis URL.
 pub(crate) fn is_url(word: &str) -> bool {

@@ -1,7 +1,7 @@
 //! Parses the durations on the command line.
 //!
-//! All options that take a duration use the same syntax. The check for stray words uses it too, to recognize a
-//! duration that the shell has split into several words.
+//! All options that take a duration use the same syntax. The check for stray words uses it too, to recognize
+//! a duration that the shell has split into several words.
 
 use std::time::Duration;
 

@@ -24,8 +24,8 @@
 //!   [`classify_setup`] for errors from `AUTH`, `HELLO` and `SELECT`.
 //! * [`Watcher`] uses a dedicated connection to notify waiting calls when a lock is released.
 //!
-//! Only `Node` falls back to native commands for a user who may not run scripts (see [`Dialect`]), and finds out
-//! the server's identity and uptime.
+//! Only `Node` falls back to native commands for a user who may not run scripts (see [`Dialect`]), and finds
+//! out the server's identity and uptime.
 
 mod call;
 mod command;

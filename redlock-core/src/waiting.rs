@@ -9,7 +9,7 @@
 //!   QUEUED: behind this lock manager's earlier calls for the same resources
 //!                  |  its turn comes
 //!                  v
-//!   BACKING OFF: only if this lock manager has just released the lock
+//!   BACKING OFF: only for an exclusive lock that this lock manager has just released
 //!                  |
 //!                  v
 //!   +--------> ATTEMPT ----- a quorum grants it -----> return the lock
@@ -33,22 +33,29 @@
 //!
 //! A refused call therefore tries again at the earlier of two moments:
 //!
-//! * **When its retry delay ends.** The delay is 200 ms, plus or minus 100 ms, by default. Each delay uses up
-//!   one of the call's retries. The delay guarantees progress if a notification is lost or a backend cannot
-//!   send any.
-//! * **When the lock is released**, which the nodes report with a release notification. If other clients are
-//!   waiting too, the call first sleeps for a short backoff, so that the clients take turns instead of
-//!   colliding. `rules/backoff.rs` chooses the length. Such an attempt uses up no retry. If it fails, the
-//!   call goes back to watching for the rest of the same retry delay.
+//! * **When its retry delay ends.** By default, a call has three retries, and each delay is 200 ms, plus or
+//!   minus 100 ms. Each delay uses up one retry. The delay guarantees progress if a notification is lost or a
+//!   backend cannot send any.
+//! * **When the lock is released**, or expires, which the nodes report with a release notification. If other
+//!   clients are waiting too, the call first sleeps for a short backoff, so that the clients take turns
+//!   instead of colliding. `rules/backoff.rs` chooses the length. Such an attempt uses up no retry. If it
+//!   fails, the call goes back to watching for the rest of the same retry delay.
+//!
+//! The Redis backends get these notifications from `CLIENT TRACKING`, which needs no server configuration.
+//! The server reports any change to a key, so an extension can cause a false notification. If a call has no
+//! limit on its retries and the same client keeps the lock, the default delay doubles each time, up to 3.2 s.
 //!
 //! In a *split vote*, competing clients each get a minority of the nodes, so none of them holds the lock. The
 //! call retries a split vote even if it has no retries left, because otherwise all clients could give up on a
-//! free lock. A call stops at once if so many nodes reject its request that a retry cannot help, for example
+//! free lock. `waiting/split_vote.rs` limits these retries. A call also retries at once, without using up a
+//! retry, if its attempt was abandoned only because the caller stopped polling it.
+//!
+//! A call stops at once if so many nodes reject its request that a retry cannot help, for example
 //! because of a wrong password. It also stops when it reaches its `acquire_timeout` or `max_attempts`.
 //!
 //! Only the first call in a lock manager's wait queue watches the nodes. The calls behind it sleep until
-//! their turn, and their retry delays run out in the meantime (see `queue.rs`). `waiting/attempts.rs` keeps
-//! count of the retries and the remaining time.
+//! their turn. Their retries are used up in the meantime, usually without an attempt (see `queue.rs`).
+//! `waiting/attempts.rs` keeps count of the retries and the remaining time.
 
 use std::{
     future::pending,
@@ -141,7 +148,8 @@ impl<'a> Waiting<'a> {
     /// Joins this lock manager's wait queue for the resources, and waits for the calls that are ahead.
     async fn wait_in_queue(&mut self) -> Result<(), Error> {
         let is_behind = self.ticket.join(self.attempt_start, self.attempts.node_timeout);
-        if is_behind && self.has_delay() {
+        if is_behind && self.start_or_continue_delay() {
+            // No attempt has been refused yet, so there is no release to watch for.
             box_cold(self.wait(pending())).await?;
         }
         Ok(())
@@ -164,7 +172,7 @@ impl<'a> Waiting<'a> {
             .ticket
             .contention(|known| (known.backoff_before_first_attempt(attempt_start, is_single), *known));
         if !delay.is_zero() {
-            if contention.is_likely() && self.has_delay() {
+            if contention.expects_competitor() && self.start_or_continue_delay() {
                 let watch = ReleaseWatch::new(self.nodes, &self.params.resources, self.params.fenced);
                 box_cold(self.wait(watch.let_others_go_first(delay, &mut contention).map(|()| true))).await?;
             } else {
@@ -211,6 +219,7 @@ impl<'a> Waiting<'a> {
         }
         let mut refusal = Refusal::default();
         match next {
+            // The attempt was abandoned because the caller stopped polling it, so no node has to be waited for.
             Next::Now => {
                 rollback.begin().await;
                 self.start_next_attempt(false);
@@ -227,6 +236,8 @@ impl<'a> Waiting<'a> {
             return Ok(());
         }
         refusal.is_held_locally = self.ticket.is_held(nodes.now());
+        // This matters only if the nodes refused the attempt. If the call has found no holder, the refusals
+        // came from competing attempts.
         refusal.is_split_vote =
             !(self.attempts.found_holder() || refusal.is_held_locally || refusal.non_expiring_key.is_some());
         Err(self
@@ -277,8 +288,8 @@ impl<'a> Waiting<'a> {
     }
 
     /// Returns whether the call may keep waiting. Starts the next retry delay if the current one has ended.
-    pub(crate) fn has_delay(&mut self) -> bool {
-        self.attempts.has_delay(self.nodes.now(), &|max| self.nodes.random_delay(max))
+    pub(crate) fn start_or_continue_delay(&mut self) -> bool {
+        self.attempts.start_or_continue_delay(self.nodes.now(), &|max| self.nodes.random_delay(max))
     }
 
     /// Waits until the call should make an attempt: its turn in the queue comes, its retry delay ends, or
@@ -292,12 +303,12 @@ impl<'a> Waiting<'a> {
         let (nodes, mut released) = (self.nodes, pin!(released.fuse()));
         let was_notified = loop {
             let now = nodes.now();
-            let view = self.ticket.advance(now, self.attempts.longest_delay);
-            let is_behind = matches!(view, Position::Behind(_));
+            let position = self.ticket.advance(now, self.attempts.longest_delay);
+            let is_behind = matches!(position, Position::Behind(_));
             if is_behind && let Some(took) = self.ticket.attempt_time() {
                 self.attempts.record_duration(took);
             }
-            let pause = self.attempts.pause(view, now, &|max| nodes.random_delay(max));
+            let pause = self.attempts.pause(position, now, &|max| nodes.random_delay(max));
             let Pause::Wait(until) = pause else {
                 if is_behind {
                     self.skip_final_attempt(now)?;
@@ -305,13 +316,13 @@ impl<'a> Waiting<'a> {
                 break false;
             };
             let turn = pin!(within(&**nodes.runtime(), until - now, self.ticket.wait_for_turn()));
-            if view != Position::First {
+            if position != Position::First {
                 turn.await;
                 continue;
             }
             match select(released.as_mut(), turn).await {
                 Either::Left((true, _)) => break true,
-                Either::Left((false, _)) => self.attempts.reset_backoff(nodes.now()),
+                Either::Left((false, _)) => self.attempts.reset_retry_delay(nodes.now()),
                 Either::Right(_) => {}
             }
         };
@@ -357,17 +368,19 @@ impl<'a> Waiting<'a> {
         let refused = failed.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
         // For each refusal, this records whether readers hold the key, or `None` if the node did not say.
         let readers: Vec<_> = refused.map(|reply| reply.holder.map(HolderPrefix::is_shared)).collect();
+        let was_refused = !readers.is_empty();
         let may_have_readers =
             readers.iter().any(|is_shared| *is_shared != Some(false)) && nodes.check_sharing().is_ok();
         if may_have_readers && !params.shared && holder != Holder::Nobody {
             self.hold_back_token.get_or_insert(token);
-            // Block new readers until the next attempt has had its replies. The TTL is the limit, so that a
-            // crashed writer blocks them no longer than a crashed holder would.
+            // Block new readers until shortly after the retry delay ends, when the next attempt renews the
+            // block. The TTL is the limit, so that a crashed writer blocks them no longer than a crashed
+            // holder would.
             let length = self.attempts.delay_end.saturating_duration_since(self.attempt_start) + MIN_TIMEOUT;
             self.hold_readers_back(length.min(params.ttl.get())).await;
         }
-        // If the same holder is still there, or readers hold the lock, the next change to the keys is
-        // probably an extension. The watch then verifies a notification before the call retries.
+        // An eager watch takes any change to the keys for a release. That would be wrong if the same holder
+        // is still there, or if readers hold the lock, because the next change is then probably an extension.
         let eager = holder != Holder::Same && self.hold_back_token.is_none();
         // While one client keeps the lock, frequent retries are pointless, so the default retry delay of a
         // call without a retry count doubles. It returns to normal when the holder changes.
@@ -381,7 +394,7 @@ impl<'a> Waiting<'a> {
             // If no node refused, the attempt failed for lack of replies. There is no release to wait for, so
             // only the retry delay applies.
             self.wait(async {
-                !readers.is_empty() && watch.until_free(&failed.replies, &mut contention, eager).await
+                was_refused && watch.until_free(&failed.replies, &mut contention, eager).await
             })
             .await?;
         }

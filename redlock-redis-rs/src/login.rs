@@ -83,8 +83,8 @@ async fn diagnose_closed_connection(
     config: &AsyncConnectionConfig,
 ) -> Option<RedisError> {
     let error = open_unauthenticated(info, ProtocolVersion::RESP3, config).await.err()?;
-    // Ignore other errors, because they may be caused by the `HELLO` itself. It is sent without credentials,
-    // and old servers do not support it.
+    // Report only a rejected certificate or a server that refuses the connection. Any other error may be
+    // caused by the `HELLO` itself. It is sent without credentials, and old servers do not support it.
     let explains_closure = refuses_certificate(&error.to_string()) || requires_reconnect(&error);
     explains_closure.then(|| mark_as_setup_error(error))
 }

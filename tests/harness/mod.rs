@@ -1,8 +1,8 @@
 //! The building blocks of the tests.
 //!
 //! A test of timing or faults uses a [`Harness`], which runs in-memory nodes on the simulated clock of
-//! [`sim_runtime`]. A test of the adapters starts real servers with [`server`], [`cluster`] or [`sentinel`]. It can
-//! disturb their connections with [`proxy`] or [`netns`], or replace a server with a [`fake`].
+//! [`sim_runtime`]. A test of the adapters starts real servers with [`server`], [`cluster`] or [`sentinel`].
+//! It can disturb their connections with [`proxy`] or [`netns`], or replace a server with a [`fake`].
 
 pub mod adapter;
 pub mod cluster;

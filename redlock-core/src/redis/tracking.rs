@@ -21,7 +21,7 @@ use crate::{
 /// The node watches keys over a dedicated RESP3 connection, and sends `CLIENT TRACKING ON` itself.
 /// [`Watcher`] explains how the notifications work.
 #[derive(Clone)]
-#[allow(clippy::exhaustive_structs, reason = "whoever makes one has to know each field")]
+#[allow(clippy::exhaustive_structs, reason = "an adapter must set every field")]
 pub struct Tracking<C> {
     /// Opens and authenticates a RESP3 connection, and forwards the server's push messages to the given
     /// [`Reports`].

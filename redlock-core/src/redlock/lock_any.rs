@@ -43,7 +43,7 @@ pub(crate) async fn acquire_any(manager: &Manager, params: &AcquireParams) -> Re
     let mut search = Search { manager, params, node_timeout, deadline, attempts: 0 };
     let mut first = None;
     let is_behind = params.is_queued() && waiting.ticket.join(waiting.attempt_start, node_timeout);
-    if is_behind && waiting.has_delay() {
+    if is_behind && waiting.start_or_continue_delay() {
         waiting.wait(search.until_one_is_free(&mut first)).await?;
     } else if !is_behind && params.retry.allows_attempt_after(1) {
         // Guess only if a second attempt is allowed. A call with a single attempt first checks which names
@@ -73,7 +73,9 @@ pub(crate) async fn acquire_any(manager: &Manager, params: &AcquireParams) -> Re
         }
         // A search that finds every name held makes no attempt, but it still counts towards `max_attempts`.
         searches = searches.saturating_add(1);
-        if !params.retry.allows_attempt_after(searches.max(search.attempts)) || !waiting.has_delay() {
+        if !params.retry.allows_attempt_after(searches.max(search.attempts))
+            || !waiting.start_or_continue_delay()
+        {
             return Err(error);
         }
         waiting.attempts.delays.grow(true);

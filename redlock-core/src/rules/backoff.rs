@@ -1,4 +1,5 @@
-//! The backoff policy, which decides how long a client holds back so that other clients get their turn.
+//! The backoff policy, which decides how long a client delays an attempt so that other clients get their
+//! turn.
 //!
 //! The servers keep no wait queue, so a released lock goes to whichever request arrives first. Without
 //! backoff, a client that locks in a loop would starve the others, because it knows of its own release one
@@ -11,19 +12,23 @@
 //!    notification, and it shrinks with each release that the call sees. The client that has waited longest
 //!    thus tends to retry first. A client that has seen no contention retries at once.
 //! 2. **Jitter.** If a client retries after a notification and is refused anyway, it adds a random delay
-//!    after the next notification. Each split vote more than doubles the range of that delay.
-//! 3. **Ending a streak.** If a client has held the lock again and again for at least 500 ms and 200 round
-//!    trips, it pauses once for five round trips. This gives a chance to a waiter that it has not noticed.
+//!    after the next notification. If the attempt ended in a split vote, the range of that delay more than
+//!    doubles, up to a limit.
+//! 3. **Ending a streak.** If a client has held the lock almost without a break for at least 500 ms and 200
+//!    round trips, its next call pauses once. The pause lasts five round trips, and at least 5 ms. This gives
+//!    a chance to a waiter that it has not noticed.
 //!
-//! All delays are multiples of the measured round-trip time (RTT), so the policy needs no configuration. This
-//! module only computes the delays, and `waiting.rs` sleeps for them. Mutual exclusion does not depend on it.
+//! The delays scale with the measured round-trip time (RTT), so the policy needs no configuration. This
+//! module only computes the delays, and `waiting.rs` and `waiting/release_watch.rs` sleep for them. Mutual
+//! exclusion does not depend on it.
 //!
 //! # Why the policy remembers earlier waits
 //!
 //! Plain exponential backoff would be simpler, but it is unfair, because the client that has waited longest
-//! retries least often. In the simulation, with three and four processes that lock in a loop, the slowest
-//! process gets 0.89 and 0.60 times as many turns as the fastest. With plain exponential backoff, it got at
-//! most 0.33 in each of 15 settings. The policy is considered finished, so do not tune its constants.
+//! retries least often. In the tests in simulated time, with three and four processes that lock in a loop,
+//! the slowest process gets 0.89 and 0.60 times as many turns as the fastest. With plain exponential backoff,
+//! it got at most 0.33 in each of 15 settings. The policy is considered finished, so do not tune its
+//! constants.
 
 use std::time::{Duration, Instant};
 
@@ -40,7 +45,8 @@ pub(crate) struct Contention {
     /// The number of release notifications that the current call has received.
     releases_seen: u8,
     /// The most releases that count as separate waiters. Many releases may come from a single client in a loop,
-    /// so the limit is twice the number that the previous call saw. A split vote lifts the limit.
+    /// so the limit is twice the number that the previous call saw. After a split vote, only
+    /// `MAX_COUNTED_RELEASES` applies.
     max_counted_releases: u8,
     /// Whether a minority of the nodes refused the previous lock when it was acquired.
     was_disputed: bool,
@@ -85,7 +91,7 @@ impl Contention {
 
     /// Returns whether another client has probably taken the lock by the end of the backoff. The call should then
     /// watch the keys first, instead of making an attempt that would be refused.
-    pub(crate) fn is_likely(&self) -> bool {
+    pub(crate) fn expects_competitor(&self) -> bool {
         self.confidence > CONFIDENCE_AFTER_REFUSAL / 2
     }
 
@@ -99,12 +105,14 @@ impl Contention {
         self.releases_seen = self.releases_seen.saturating_add(1);
         let jitter = if self.max_jitter.is_zero() { Duration::ZERO } else { random_delay(self.max_jitter) };
         let still_ahead = self.waiters_ahead.saturating_sub(self.releases_seen);
-        // A waiter gets a head start of one round trip over a previous holder that lets as many clients go first.
+        // Subtract one round trip, so that this waiter comes before the previous holder if both let the same
+        // number of clients go first.
         self.delay_behind(still_ahead).saturating_sub(self.rtt()) + jitter
     }
 
     /// Records that another client acquired the lock while this call was backing off. The jitter is halved,
-    /// because a call with a large jitter would otherwise keep arriving too late.
+    /// or dropped if it is already small, because a call with a large jitter would otherwise keep arriving
+    /// too late.
     pub(crate) fn record_overtaken(&mut self) {
         self.max_jitter =
             if self.max_jitter < self.handoff_time() { Duration::ZERO } else { self.max_jitter / 2 };
@@ -116,7 +124,7 @@ impl Contention {
     /// the lock now. Otherwise `winner` is `None`.
     pub(crate) fn record_refusal(&mut self, rtt: Duration, winner: Option<Holder>) {
         self.measured_rtt = rtt;
-        // The extra point is used up when this call acquires the lock.
+        // Add one, because acquiring the lock will lower the confidence before the next call reads it.
         self.confidence = CONFIDENCE_AFTER_REFUSAL + 1;
         let max_jitter = match winner {
             None => self.max_jitter,
@@ -139,8 +147,9 @@ impl Contention {
     /// Records that the call acquired the lock in an attempt that took `rtt`, and updates the estimate of how
     /// many waiters the next call should let go first.
     ///
-    /// The estimate is only about half of the releases that this call saw. If it were all of them, a client that
-    /// had one unlucky wait would wait equally long ever after.
+    /// The estimate is `releases / 2 + 1`. If it were all of the releases that this call saw, a client that
+    /// had one unlucky wait would wait equally long ever after. The estimate falls by at most one per call,
+    /// unless the call saw no release at all.
     pub(crate) fn record_acquired(&mut self, rtt: Duration) {
         let limit = self.max_counted_releases.clamp(MIN_COUNTED_RELEASES, MAX_COUNTED_RELEASES);
         let releases = self.releases_seen.min(limit);
@@ -189,8 +198,8 @@ impl Contention {
     }
 }
 
-/// The confidence after a refusal. Each acquired lock lowers the confidence by at least one, so a client
-/// stops letting others go first after at most this many locks without a refusal.
+/// The confidence that a refusal leaves for the following calls. Each acquired lock lowers the confidence by
+/// at least one, so a client stops letting others go first after at most this many locks without a refusal.
 const CONFIDENCE_AFTER_REFUSAL: u8 = 8;
 /// The gap between two waiters' attempts. It must exceed one round trip, so that the first waiter holds the
 /// lock before the second one looks.
@@ -202,7 +211,7 @@ const HANDOFF_RTTS: u32 = 5;
 const MAX_DELAY_HANDOFFS: u32 = 3;
 /// The upper limit of the jitter, which would otherwise keep doubling with every split vote.
 const MAX_JITTER_RTTS: u32 = 64;
-/// This many releases always count as waiters, so that the estimate can grow from zero.
+/// The lowest limit on counted releases. It lets the estimate grow even if the previous call saw no release.
 const MIN_COUNTED_RELEASES: u8 = 2;
 /// No more releases than this count as waiters, so that the estimate recovers after a very long wait.
 const MAX_COUNTED_RELEASES: u8 = 64;
@@ -210,9 +219,11 @@ const MAX_COUNTED_RELEASES: u8 = 64;
 const MIN_STREAK: Duration = Duration::from_millis(500);
 /// The shortest streak in round trips, so that on a slow network the pause still costs only a few percent.
 const MIN_STREAK_RTTS: u32 = 200;
-/// In-process nodes reply instantly, and delays of zero would not separate any clients.
+/// The shortest round-trip time that the policy assumes. In-process nodes reply instantly, which would make
+/// all delays zero, so that competing clients would always retry at the same moment.
 const MIN_RTT: Duration = Duration::from_micros(200);
-/// An attempt that took longer than this probably waited for a timeout, which must not inflate the delays.
+/// The longest round-trip time that the policy assumes. An attempt that took longer probably waited for a
+/// timeout, which must not inflate the delays.
 const MAX_RTT: Duration = Duration::from_millis(50);
 /// Async runtimes round sleeps to whole milliseconds, so a waiter may be late by this much at each step.
 const TIMER_RESOLUTION: Duration = Duration::from_millis(1);

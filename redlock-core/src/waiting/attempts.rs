@@ -38,7 +38,8 @@ pub(crate) struct Attempts<'a> {
     /// The longest retry delay so far. If no call in the wait queue makes an attempt for about this long,
     /// this call makes an attempt out of turn.
     pub(crate) longest_delay: Duration,
-    /// The upper limit on the time that is set aside before the deadline for the last attempt.
+    /// The longest time that the call sets aside for its last attempt. It stops waiting this long before its
+    /// deadline.
     max_reserve: Duration,
     history: History,
 }
@@ -152,7 +153,8 @@ impl<'a> Attempts<'a> {
         }
         if !may_retry {
             Next::Never
-        } else if failed.reason != FailureReason::Rejected && self.has_delay(now, random_delay) {
+        } else if failed.reason != FailureReason::Rejected && self.start_or_continue_delay(now, random_delay)
+        {
             Next::WhenFree(holder)
         } else {
             let round_trip = failed.last_vote.unwrap_or(now).saturating_duration_since(begun);
@@ -184,7 +186,7 @@ impl<'a> Attempts<'a> {
             Position::First if now < self.delay_end => Pause::Wait(self.delay_end),
             Position::First | Position::Turn => Pause::AttemptNow,
             Position::Behind(until) => {
-                if !self.has_delay(now, random_delay) {
+                if !self.start_or_continue_delay(now, random_delay) {
                     return Pause::AttemptNow;
                 }
                 // A call that retries forever has no retries to count, so it need not wake after every short
@@ -205,7 +207,7 @@ impl<'a> Attempts<'a> {
     ///
     /// Returns `false` if the retries are used up, or if another delay would leave no time for an attempt
     /// before the deadline.
-    pub(crate) fn has_delay(&mut self, now: Instant, random_delay: RandomDelay<'_>) -> bool {
+    pub(crate) fn start_or_continue_delay(&mut self, now: Instant, random_delay: RandomDelay<'_>) -> bool {
         let left = self.time_left(now).saturating_sub(self.last_attempt_reserve()).min(MAX_TTL);
         if self.delay_end <= now
             && left >= MIN_DELAY
@@ -220,7 +222,7 @@ impl<'a> Attempts<'a> {
     /// Undoes the exponential backoff, and shortens the current delay if it had grown. This is needed when
     /// the nodes cannot send release notifications, because the call would otherwise notice a release only
     /// after a long delay.
-    pub(crate) fn reset_backoff(&mut self, now: Instant) {
+    pub(crate) fn reset_retry_delay(&mut self, now: Instant) {
         if self.delays.grow(false) {
             self.delay_end = self.delay_end.min(now + DEFAULT_DELAY + DEFAULT_JITTER);
         }
@@ -368,7 +370,7 @@ mod tests {
             let mut attempts = Attempts::new(at(0), &policy, ms(500));
             rounds.iter().for_each(|took| attempts.record_duration(ms(*took)));
             assert_eq!(
-                [0, last - 1, last].map(|now| attempts.has_delay(at(now), &|max| max)),
+                [0, last - 1, last].map(|now| attempts.start_or_continue_delay(at(now), &|max| max)),
                 [true, true, false]
             );
             assert_eq!([990, 990, 0].map(|now| attempts.begin(at(now)).timeout), [50, 10, 500].map(ms));
@@ -376,6 +378,6 @@ mod tests {
         }
         let endless = policy(None, u64::MAX, None);
         let mut attempts = Attempts::new(at(0), &endless, ms(500));
-        assert!(attempts.has_delay(at(0), &|max| max) && attempts.delay_end == at(0) + MAX_TTL);
+        assert!(attempts.start_or_continue_delay(at(0), &|max| max) && attempts.delay_end == at(0) + MAX_TTL);
     }
 }

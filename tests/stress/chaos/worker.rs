@@ -266,8 +266,9 @@ impl Drop for EndHoldOnDrop<'_> {
 }
 
 impl Holding<'_> {
-    /// Runs the critical section of `using`: reads the record, waits for `think` milliseconds, and writes the
-    /// record. The lock is extended in the background, so this logs the current expiry every 100 ms.
+    /// Does the work that `Redlock::using` protects: reads the record, waits for `think` milliseconds, and
+    /// writes the record. Background extensions keep moving the lock's expiry, so this logs the current
+    /// expiry every 100 ms.
     async fn critical_section(&mut self, lease: &Lease, since: Duration, think: u64) -> io::Result<()> {
         self.log_acquired(lease, since)?;
         let read = record::read(&self.config.folder, self.resource)?;

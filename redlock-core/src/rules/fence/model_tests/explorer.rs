@@ -37,7 +37,8 @@ pub(super) type Steps<State> = Vec<((&'static str, u32), State)>;
 pub(super) struct Explored {
     /// The number of states that the search visited.
     pub(super) states: usize,
-    /// The union of the `Model::witnesses` flags of all visited states.
+    /// One bit for each noteworthy situation that the search has reached, as `Model::witnesses` defines them.
+    /// A test checks these bits to make sure that the search did not pass merely because it never got there.
     pub(super) witnesses: u8,
     pub(super) end: End,
     /// The steps that lead to the last visited state. This may not be the shortest path. Each state is in

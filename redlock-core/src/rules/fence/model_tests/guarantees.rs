@@ -53,7 +53,7 @@ fn fencing_tokens_are_unique_and_in_order() {
     Fencing::<3, 3>::check(15_000, HoldsSoFar, &[Setup { first_counters: 0, ..Setup::PLAIN }]);
 }
 
-/// Fencing tokens stay in order as long as fewer nodes lose their data than any two quorums have in common.
+/// Fencing tokens stay in order as long as any two quorums share at least one node that has kept its data.
 #[test]
 fn token_order_survives_data_loss_only_with_enough_quorum_overlap() {
     Fencing::<3, 2>::check(SMALL, Holds, &[lossy(3, 1, Loss::All)]);
