@@ -70,9 +70,9 @@ pub(crate) struct Bounds {
 }
 
 impl Bounds {
-    /// Returns how long the round should wait for more replies if it is failing at `now`.
-    fn patience(&self, now: Instant) -> Patience {
-        let is_last = self.last_attempt_from.is_some_and(|from| from <= now);
+    /// Returns how long the round should wait for more replies if it is failing. `now` reads the clock.
+    fn patience(&self, now: impl FnOnce() -> Instant) -> Patience {
+        let is_last = self.last_attempt_from.is_some_and(|from| from <= now());
         match (self.after_split_vote, is_last) {
             (true, _) => Patience::AfterSplitVote { is_last },
             (false, true) => Patience::LastAttempt,
@@ -115,7 +115,7 @@ impl AcquireRound {
     /// Collects the votes, and returns whether a quorum granted the request before `valid_until`.
     async fn is_granted(&mut self, valid_until: Instant) -> bool {
         let Self { nodes, votes, fan_out, bounds, .. } = self;
-        votes.collect(fan_out, Some(valid_until), || bounds.patience(nodes.now())).await
+        votes.collect(fan_out, Some(valid_until), || bounds.patience(|| nodes.now())).await
     }
 
     /// Turns a successful round that began at `start` into its result. Requests that are still in flight

@@ -42,10 +42,10 @@ impl Token {
 
     /// Generates a new lock token. `now` returns the wall-clock time.
     ///
-    /// If the bytes come from the operating system, the time is mixed into them. Virtual machines that were
-    /// restored from the same snapshot generate the same random bytes until their kernels notice the restore.
-    /// With equal lock tokens, a node would mistake the second machine's request for a retry of the first
-    /// machine's request, and grant the lock to both.
+    /// The token consists of random bytes. If the operating system supplies them, the time is mixed in,
+    /// because virtual machines that were restored from the same snapshot generate the same random bytes
+    /// until their kernels notice the restore. With equal lock tokens, a node would mistake the second
+    /// machine's request for a retry of the first machine's request, and grant the lock to both.
     pub(crate) fn random(rng: &mut EntropyRng<'_>, now: impl FnOnce() -> Duration) -> Self {
         let mut bytes = [0; TOKEN_BYTES];
         rng.fill(&mut bytes);

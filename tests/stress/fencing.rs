@@ -280,7 +280,7 @@ async fn disrupt_connections(proxies: Vec<Proxy>, state: Arc<RunState>, mut rng:
     cuts
 }
 
-/// A runtime that adds an error to the wall clock. The monotonic clock is unchanged.
+/// A runtime whose wall clock is skewed. The monotonic clock is unchanged.
 #[derive(Debug)]
 struct SkewedRuntime {
     runtime: TokioRuntime,

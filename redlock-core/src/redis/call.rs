@@ -1,8 +1,9 @@
 //! Carries out one request of a [`Node`](super::Node), from sending its command to checking the reply.
 //!
-//! Every command takes the same path. [`Call::run`] enforces the timeout and, if necessary, probes the server
-//! for its identity and uptime. Inside it, [`Call::exchange`] sends the command over the node's [`Link`] and
-//! checks that the reply fits the command.
+//! In the general case, [`Call::run`] enforces the timeout and, if necessary, probes the server for its
+//! identity and uptime. Inside it, [`Call::exchange`] sends the command over the node's [`Link`], which
+//! connects if necessary. Most commands need none of that, so [`Call::send`] takes a shortcut for them. On
+//! both paths, [`Call::check_reply`] checks that the reply fits the command.
 
 use std::{
     future::ready,
@@ -16,7 +17,7 @@ use super::{
     denial::{is_hash_denied, retryable_denial},
     known_server::{now, probe_timeout},
     link::{ClientConnection, Deadline, Link},
-    reply::Reply,
+    reply::{Reply, Value},
 };
 use crate::{
     backend::BackendError,
@@ -38,9 +39,40 @@ pub(super) struct Call<'a, C: ClientConnection> {
 
 impl<'a, C: ClientConnection> Call<'a, C> {
     /// Sends a command once, and returns its reply.
+    ///
+    /// If the connection is ready, the command is sent directly. Without this shortcut, a lock and its unlock
+    /// take 3% more instructions, as `tests/tools/instructions` counts them.
     #[allow(clippy::manual_async_fn, reason = "an `async fn` would store the large command twice")]
     pub(super) fn send(&self, mut command: Command<'_>) -> impl Future<Output = Result<Reply, BackendError>> {
-        async move { self.run(pin!(self.exchange(&mut command))).await }
+        async move {
+            let Some((number, mut connection)) = self.ready_connection(&mut command) else {
+                return box_cold(async { self.run(pin!(self.exchange(&mut command))).await }).await;
+            };
+            let in_flight = self.link.in_flight(&self.deadline);
+            let reply = connection.send(C::pack(&command), self.deadline.timeout).await;
+            let reply = in_flight.receive(number, reply);
+            let reply = self.check_reply(&command, reply).map_err(|error| self.explain_error(error))?;
+            if self.voting_keys.is_some() && self.link.has_replaced(number) {
+                // The new connection may lead to another server, which has to be probed before the reply can count.
+                return box_cold(self.run(pin!(ready(Ok(reply))))).await;
+            }
+            Ok(reply)
+        }
+    }
+
+    /// Returns the open connection and its number, unless the request needs a timer, a probe or a new connection.
+    ///
+    /// If the server behind that connection already knows the command's script, the command is changed to
+    /// send the script's hash.
+    fn ready_connection(&self, command: &mut Command<'_>) -> Option<(u64, C)> {
+        self.link.open_connection(self.deadline.start, |server| {
+            let may_probe = self.voting_keys.is_some() && self.link.probes_server();
+            let is_ready = self.caller_enforces_timeout && (!may_probe || server.needs_no_probe());
+            if is_ready && self.script_hash(command).is_some_and(|hash| server.has_script(hash)) {
+                command.use_evalsha();
+            }
+            is_ready
+        })
     }
 
     /// Runs a request until its timeout, and probes the server if that is necessary.
@@ -70,9 +102,23 @@ impl<'a, C: ClientConnection> Call<'a, C> {
 
     /// Sends a command and checks its reply. A script that the server already knows is sent as its hash.
     async fn exchange(&self, command: &mut Command<'_>) -> Result<Reply, BackendError> {
-        let hash = command.hash().filter(|_| self.link.probes_server());
+        let hash = self.script_hash(command);
         let reply = self.link.send(command, hash, &self.deadline).await;
-        match (&reply, hash) {
+        self.check_reply(command, reply)
+    }
+
+    /// Returns the hash of the command's script, if the link keeps track of which scripts its server knows.
+    fn script_hash(&self, command: &Command<'_>) -> Option<&'static str> {
+        command.hash().filter(|_| self.link.probes_server())
+    }
+
+    /// Checks that a reply fits its command, and remembers which scripts the server has run.
+    fn check_reply(
+        &self,
+        command: &Command<'_>,
+        reply: Result<Value, BackendError>,
+    ) -> Result<Reply, BackendError> {
+        match (&reply, self.script_hash(command)) {
             (Err(error), _) if command.is_by_hash() && is_hash_denied(error) => {
                 return Err(self.handle_denial(error));
             }
@@ -156,7 +202,7 @@ mod tests {
     use super::*;
     use crate::{
         BackendErrorKind, Extend, LockBackend as _, Release, Runtime, TokioRuntime,
-        redis::{Argument, Node, Value, scripts::SERVER_INFO},
+        redis::{Argument, Node, scripts::SERVER_INFO},
     };
 
     /// A connection to a fake server whose `run_id` is the given number.

@@ -343,7 +343,7 @@ impl<C: ClientConnection> Link<C> {
         deadline: &Deadline,
     ) -> Result<Value, BackendError> {
         let route = self.route(command, hash, *deadline)?;
-        let guard = CancellationGuard { link: self, deadline };
+        let in_flight = self.in_flight(deadline);
         let (number, reply) = match route {
             Route::Open { number, mut connection, packed } => {
                 (number, connection.send(packed, deadline.timeout).await)
@@ -353,9 +353,28 @@ impl<C: ClientConnection> Link<C> {
                 receiver.await.unwrap_or_else(|_| (NO_CONNECTION, Err(closed_error())))
             }
         };
-        // The command was not cancelled, so disarm the guard.
-        mem::forget(guard);
-        self.receive(number, reply)
+        in_flight.receive(number, reply)
+    }
+
+    /// Returns the open connection and its number, if there is one and `accept` returns `true` for its server.
+    pub(super) fn open_connection(
+        &self,
+        now: Instant,
+        accept: impl FnOnce(&KnownServer) -> bool,
+    ) -> Option<(u64, C)> {
+        let state = self.state();
+        let connection = self.usable_connection(&state, now).filter(|_| accept(&state.server))?;
+        Some((state.connection_count, connection.clone()))
+    }
+
+    /// Returns whether a newer connection has replaced the connection with this number.
+    pub(super) fn has_replaced(&self, number: u64) -> bool {
+        self.state().connection_count != number
+    }
+
+    /// Returns the guard for a command that is about to be sent. Pass the command's reply to the guard.
+    pub(super) fn in_flight<'a>(&'a self, deadline: &'a Deadline) -> CancellationGuard<'a, C> {
+        CancellationGuard { link: self, deadline }
     }
 
     /// Returns the open connection for a command. If there is none, queues the command and starts connecting.
@@ -466,9 +485,22 @@ impl<C: ClientConnection> Link<C> {
 ///
 /// If at least half of the command's timeout has passed by then, the cancellation counts as a sign that the
 /// connection is unresponsive. An earlier cancellation says nothing about the connection.
-struct CancellationGuard<'a, C: ClientConnection> {
+pub(super) struct CancellationGuard<'a, C: ClientConnection> {
     link: &'a Link<C>,
     deadline: &'a Deadline,
+}
+
+impl<C: ClientConnection> CancellationGuard<'_, C> {
+    /// Disarms the guard, and lets the link process a reply that arrived over the connection with this number.
+    pub(super) fn receive(
+        self,
+        number: u64,
+        reply: Result<Value, BackendError>,
+    ) -> Result<Value, BackendError> {
+        let link = self.link;
+        mem::forget(self);
+        link.receive(number, reply)
+    }
 }
 
 impl<C: ClientConnection> Drop for CancellationGuard<'_, C> {

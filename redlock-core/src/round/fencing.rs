@@ -5,7 +5,7 @@
 //! their counters to the highest value returned. `rules/fence.rs` explains why the resulting tokens are
 //! unique and increasing.
 
-use std::{num::NonZeroU64, time::Instant};
+use std::{future::poll_fn, num::NonZeroU64, time::Instant};
 
 use crate::{
     round::AcquireRound,
@@ -64,7 +64,7 @@ impl AcquireRound {
         let mut raise = RaiseTally::new(to, nodes.len(), nodes.fence_quorum());
         loop {
             let counted = votes.replies().len();
-            let more = votes.receive(fan_out, Some(deadline)).await;
+            let more = poll_fn(|cx| votes.poll_receive(fan_out, Some(deadline), cx)).await;
             votes.replies()[counted..].iter().for_each(|reply| raise.count(reply.fence));
             match raise.decision() {
                 RaiseDecision::Open if more => {}

@@ -51,8 +51,9 @@ pub(crate) async fn extend(
     }
     let in_time = votes.decided_at().is_some_and(|now| now < deadline);
     if !refused.is_empty() && in_time && !votes.tally().no_quorum_holds() {
-        // Send the restore before returning, so that it reaches the nodes before any later release. A
-        // background task handles the replies.
+        // The nodes that refused do not have the keys, so write the keys to them again. Send these writes
+        // before returning, so that they reach the nodes before any later release. A background task handles
+        // the replies.
         nodes.restore(refused, claim, fence, ttl, timeout).start().await;
     }
     if succeeded {

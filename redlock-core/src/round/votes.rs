@@ -4,7 +4,13 @@
 //! that may not vote (for example because of the restart guard), or comes from a server that has already
 //! voted. It passes the votes to a [`Tally`], which decides whether the round has succeeded.
 
-use std::{mem, sync::Arc, time::Instant};
+use std::{
+    future::poll_fn,
+    mem,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Instant,
+};
 
 use crate::{
     backend::{BackendError, BackendErrorKind},
@@ -64,22 +70,40 @@ impl Votes {
         deadline: Option<Instant>,
         patience: impl Fn() -> Patience + Send + Sync,
     ) -> bool {
-        while !self.tally.is_final(patience(), self.unresponsive()) && self.receive(fan_out, deadline).await {
+        let is_final = |votes: &Self| votes.tally.is_final(patience(), votes.unresponsive());
+        if !is_final(self) {
+            // A loop that awaited the next reply would poll all pending requests again after each reply.
+            poll_fn(|cx| {
+                let expects_more = ready!(self.poll_receive(fan_out, deadline, cx));
+                if expects_more && !is_final(self) { Poll::Pending } else { Poll::Ready(()) }
+            })
+            .await;
         }
         self.tally.decision() == Decision::Succeeded
     }
 
-    /// Waits for at least one reply, and counts the votes of all replies that have arrived. Returns `false`
-    /// if no further vote can count, because all nodes have replied or the deadline has passed.
-    pub(super) async fn receive(&mut self, fan_out: &mut FanOut, deadline: Option<Instant>) -> bool {
+    /// Counts the votes of all new replies, or returns `Pending` if there are none. In both cases, the next reply
+    /// wakes the task.
+    ///
+    /// The result is `false` if no further vote can count, because all nodes have replied or the deadline has
+    /// passed.
+    pub(super) fn poll_receive(
+        &mut self,
+        fan_out: &mut FanOut,
+        deadline: Option<Instant>,
+        cx: &mut Context<'_>,
+    ) -> Poll<bool> {
         let counted = self.replies.len();
-        let expects_more = fan_out.receive(&mut self.replies).await;
+        let expects_more = fan_out.poll(cx, &mut self.replies).is_pending();
+        if expects_more && self.replies.len() == counted {
+            return Poll::Pending;
+        }
         // The clock must be read after the replies have arrived. Otherwise a pause of this process could make
         // a late grant look timely.
         self.last_received = deadline.map(|_| self.nodes.now());
         let is_late = self.last_received.zip(deadline).is_some_and(|(now, deadline)| now >= deadline);
         (counted..self.replies.len()).for_each(|reply| self.count(reply, is_late));
-        expects_more && !is_late
+        Poll::Ready(expects_more && !is_late)
     }
 
     /// Counts the vote of the reply at this index. A grant does not count if it is late, or if its node may

@@ -233,8 +233,8 @@ mod tests {
     use super::{Contention, Duration, Holder, Instant};
     use Event::*;
 
-    /// Something that happens to a client. A number is the expected delay in milliseconds, if the round-trip time
-    /// is 2 ms and the jitter is as large as possible.
+    /// One step of a test scenario. A variant's `u64` field is the delay in milliseconds that the policy must
+    /// choose at that step, given a round-trip time of 2 ms and the largest possible jitter.
     #[derive(Clone, Copy, Debug)]
     enum Event {
         /// A call with retries begins.

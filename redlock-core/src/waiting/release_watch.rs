@@ -102,6 +102,7 @@ impl<'a> ReleaseWatch<'a> {
 /// together. Verifying would miss such a release: by the time the key is read, the next client already holds
 /// it.
 const EAGER_WINDOW: Duration = Duration::from_millis(100);
-/// A refused reader sleeps this long to avoid a busy loop, because a node may notify it at once and still
-/// refuse it.
+/// How long a call for a shared lock sleeps before it starts watching. The watch only waits until no writer
+/// is waiting, so it can complete at once although the node would still refuse the call. The pause prevents a
+/// busy loop.
 const READER_PAUSE: Duration = Duration::from_millis(5);

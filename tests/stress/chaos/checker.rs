@@ -130,7 +130,8 @@ struct Write {
     was_valid: Option<bool>,
 }
 
-/// Checks the merged history of all workers. `records` contains the final value of each resource's record.
+/// Checks the merged history of all workers. Each resource protects a record, which is a file with a counter
+/// that its holders update. `records` contains the final value of each counter.
 #[must_use]
 pub fn check<'a>(entries: impl IntoIterator<Item = &'a Entry>, records: &[u64]) -> Verdict {
     let mut verdict = Verdict::default();

@@ -81,8 +81,8 @@ impl Ledger {
         self.link(request).in_flight += 1;
     }
 
-    /// Records that a node has answered a request, `took` after the request was sent. `executed` is `false`
-    /// if the answer was an error.
+    /// Records that a node has answered a request. `took` is the time from the request to the answer.
+    /// `executed` is `false` if the answer was an error.
     pub(super) fn record_answered(
         &mut self,
         now: Duration,

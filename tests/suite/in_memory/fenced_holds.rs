@@ -134,7 +134,7 @@ fn fencing_on_an_unsupported_backend_fails_before_any_request() {
 }
 
 #[test]
-fn fenced_lock_waits_for_a_fence_quorum_larger_than_the_majority() {
+fn fenced_lock_waits_for_more_than_a_majority_if_configured_to() {
     Harness::new(5).test(async |harness| {
         harness.nodes[3].delay_requests(ms(5));
         harness.nodes[4].shut_down();

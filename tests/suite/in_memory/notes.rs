@@ -167,8 +167,9 @@ fn notes_are_not_sent_to_an_unresponsive_node() {
     });
 }
 
-/// A refused `try_lock` spends a second round trip on reading the holder's note only if the call has a note
-/// itself. The line break in the holder's note is escaped in the error.
+/// Reading the holder's note costs an extra round trip. A refused `try_lock` pays for it only if the call
+/// sets a note of its own, which shows that the application uses notes. The line break in the holder's note
+/// is escaped in the error.
 #[test]
 fn contention_error_includes_the_note_of_the_holder_if_the_caller_also_has_one() {
     Harness::new(3).test(async |harness| {

@@ -1,6 +1,6 @@
-//! Tests which changes to the list of servers are safe while clients with the old and the new list run side
-//! by side. Two such clients repeatedly race for the same lock. Mutual exclusion holds only if every quorum
-//! of the old list shares a server with every quorum of the new list.
+//! These tests find out which changes to the list of servers are safe while clients with the old and the new
+//! list run side by side. Two such clients repeatedly race for the same lock. Mutual exclusion holds only if
+//! every quorum of the old list shares a server with every quorum of the new list.
 
 use std::{future::IntoFuture as _, time::Duration};
 
