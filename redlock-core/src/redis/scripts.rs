@@ -74,7 +74,7 @@ return 1",
 };
 
 /// The variant of [`ACQUIRE`] for a single resource, with the same KEYS, ARGV and reply. The general script
-/// costs 12% more CPU time.
+/// costs 11% more CPU time.
 ///
 /// `prefix` is the optional [`HELD_BY_PREFIX`], and `holder` is the lock key's current value.
 pub(super) const ACQUIRE_ONE: Script = Script {
@@ -156,7 +156,7 @@ return reply",
 };
 
 /// The variant of [`RELEASE`] for a single resource, with the same KEYS, ARGV and reply. The general script
-/// costs 4% more CPU time.
+/// costs 5% more CPU time.
 pub(super) const RELEASE_ONE: Script = Script {
     hash: "b6a796aa8d73bb4ce6e26afe648196d086a8d1f1",
     text: "\
@@ -327,7 +327,7 @@ return highest",
 };
 
 /// The variant of [`RAISE`] for a single resource, with the same KEYS, ARGV and reply. The general script
-/// costs 4% more CPU time.
+/// costs 3% more CPU time.
 ///
 /// `fence` is the fencing token, and `stored` is the counter's current value as a string.
 pub(super) const RAISE_ONE: Script = Script {
