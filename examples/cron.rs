@@ -12,8 +12,12 @@
 //! **The lock remains held after the job finishes**, because the replicas' clocks differ. If a replica
 //! released the lock after a 10 ms job, a replica whose clock is 50 ms behind would find the lock free and
 //! run the same tick again. [`min_hold`](redlock_redis_rs::LockRequest::min_hold) prevents this by keeping
-//! the lock for a minimum time, which must be longer than the clock skew plus `acquire_timeout`. The replica
-//! does not have to wait for that time to pass: the keys stay on the servers even if the replica exits.
+//! the lock for a minimum time, which must be longer than the clock skew plus `max_delay`. The replica does
+//! not have to wait for that time to pass: the keys stay on the servers even if the replica exits.
+//!
+//! **A replica skips a tick for which it is late.** A pause can outlast any `min_hold`, and the replica would
+//! then find the lock free and repeat the tick. It therefore reads the clock before and after it acquires the
+//! lock. If the replica that acquired the lock is late, no replica runs that tick.
 //!
 //! If a replica crashes during the job, its lock expires once both `min_hold` and the TTL have passed. Both
 //! are shorter than the period, so another replica can run the next tick. No replica repeats the unfinished
@@ -34,6 +38,8 @@ struct Schedule {
     /// How long a replica keeps trying to acquire the lock. One attempt is not enough, because replicas that
     /// start at the same moment can split the vote, so that none of them gets a majority.
     acquire_timeout: Duration,
+    /// How long after the start of a tick the job may still start. It must be longer than `acquire_timeout`.
+    max_delay: Duration,
     /// The lock's TTL, which limits how long a crashed replica blocks the other replicas. A job may run for
     /// longer than the TTL, because its lock is extended automatically.
     ttl: Duration,
@@ -44,6 +50,7 @@ const EVERY_TWO_SECONDS: Schedule = Schedule {
     period: Duration::from_secs(2),
     min_hold: Duration::from_millis(1_000),
     acquire_timeout: Duration::from_millis(300),
+    max_delay: Duration::from_millis(500),
     ttl: Duration::from_millis(1_500),
 };
 
@@ -66,8 +73,21 @@ impl Schedule {
             let tick = tick.max(last_tick + 1);
             last_tick = tick;
             sleep(self.start_of(tick).saturating_sub(wall_clock())).await;
-            if let Some(guard) = self.claim(redlock).await {
-                job(tick, guard.lease()).await;
+            let is_on_time = || {
+                let delay = wall_clock().saturating_sub(self.start_of(tick));
+                if delay > self.max_delay {
+                    eprintln!("{}: tick skipped: this replica is {delay:?} late", self.name);
+                }
+                delay <= self.max_delay
+            };
+            // A late replica must not acquire the lock, because its `min_hold` could block the next tick.
+            if is_on_time()
+                && let Some(guard) = self.claim(redlock).await
+            {
+                // Check again, because the replica may have been paused while it was acquiring the lock.
+                if is_on_time() {
+                    job(tick, guard.lease()).await;
+                }
                 // Unlocking leaves the keys on the servers until `min_hold` has passed. An error is harmless,
                 // because the keys then expire with their TTL, which is shorter than the period.
                 let _ = guard.unlock().await;
@@ -132,7 +152,7 @@ async fn main() -> Result<(), Box<dyn StdError>> {
 mod tests {
     use std::sync::{Arc, Mutex};
 
-    use tokio::time::Instant;
+    use tokio::time::{Instant, timeout};
 
     use super::*;
 
@@ -141,6 +161,7 @@ mod tests {
         period: Duration::from_secs(3_600),
         min_hold: Duration::from_secs(60),
         acquire_timeout: Duration::from_secs(5),
+        max_delay: Duration::from_secs(10),
         ttl: Duration::from_secs(30),
     };
 
@@ -169,6 +190,42 @@ mod tests {
         }
         sleep(HOURLY.period * 24).await;
         assert_eq!(*runs.lock().unwrap(), (1..=24).collect::<Vec<u64>>());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn paused_replica_neither_repeats_a_tick_nor_blocks_the_next_tick() {
+        let second = Duration::from_secs(1);
+        for pause in [HOURLY.min_hold * 2, HOURLY.period - HOURLY.min_hold / 2] {
+            let (start, [one, other]) = (Instant::now(), managers::<2>());
+            let (wall_clock, runs) = (|| start.elapsed(), Mutex::new(Vec::new()));
+            let job = |tick, _| {
+                runs.lock().unwrap().push(tick);
+                sleep(Duration::from_millis(10))
+            };
+            // The replica is paused just before the first tick: its future is not polled during the sleep.
+            let paused = async {
+                let mut replica = Box::pin(HOURLY.run(&one, wall_clock, job));
+                let _ = timeout(HOURLY.period - second, &mut replica).await;
+                sleep(pause).await;
+                replica.await;
+            };
+            let replicas = async { tokio::join!(paused, HOURLY.run(&other, wall_clock, job)) };
+            let _ = timeout(HOURLY.period * 5 / 2, replicas).await;
+            assert_eq!(*runs.lock().unwrap(), [1, 2], "{pause:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replica_skips_the_tick_after_a_pause_while_acquiring_the_lock() {
+        let (start, [redlock], runs) = (Instant::now(), managers::<1>(), Mutex::new(Vec::new()));
+        // The wall clock jumps ahead while the requests for the first tick are in flight.
+        let pause = || if start.elapsed() > HOURLY.period { HOURLY.min_hold * 2 } else { Duration::ZERO };
+        let job = |tick, _| {
+            runs.lock().unwrap().push(tick);
+            sleep(Duration::from_millis(10))
+        };
+        let _ = timeout(HOURLY.period * 5 / 2, HOURLY.run(&redlock, || start.elapsed() + pause(), job)).await;
+        assert_eq!(*runs.lock().unwrap(), [2]);
     }
 
     #[tokio::test(start_paused = true)]
