@@ -4,6 +4,8 @@
 //! The command must not run before the watchdog can stop it, so it starts in two steps. First, `redlock run`
 //! spawns the hidden subcommand `redlock start`, which blocks on a socket called the gate. Once the watchdog
 //! is ready, `redlock run` sends its standard input through the gate, and the child executes the command.
+//! Either process can be paused on the way, so the message includes the time at which the lock expires, and
+//! the child checks that time last.
 
 use std::{
     env,
@@ -33,7 +35,7 @@ use rustix::{
 use tokio::{process::Child, time::sleep};
 
 use crate::{
-    exit::{self, Failure, NOT_EXECUTABLE, NOT_FOUND, OS_ERROR},
+    exit::{self, Failure, LOST, NOT_EXECUTABLE, NOT_FOUND, OS_ERROR},
     process_tree::{Job, ProcessTree, Target, scan_interval},
     processes::{children, current_exe_command, now, reap_group, stat},
     usage::is_shell_line,
@@ -43,7 +45,7 @@ use crate::{
 pub(crate) struct ChildProcess {
     child: Child,
     /// The socket on which the child waits for permission to execute the command. The child writes one byte
-    /// back if `exec` fails.
+    /// back if it does not execute the command.
     gate: UnixStream,
     pub(crate) tree: ProcessTree,
     /// The exit status of the command's own process, and the time at which the exit was noticed.
@@ -89,16 +91,18 @@ impl ChildProcess {
         Ok(Self { child, gate, tree, exit: None, stop_signals: Vec::new() })
     }
 
-    /// Lets the child execute the command, by sending it the standard input of this process.
+    /// Lets the child execute the command, by sending it the standard input of this process and the time at
+    /// which the lock expires.
     pub(crate) fn open_gate(&mut self) {
         let input = io::stdin();
         let files = [input.as_fd()];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut message = SendAncillaryBuffer::new(&mut space);
         message.push(SendAncillaryMessage::ScmRights(&files));
+        let valid_until = u64::try_from(self.tree.valid_until.as_micros()).unwrap_or(u64::MAX).to_ne_bytes();
         // Sending fails if a signal has already killed the child. The error can be ignored, because `wait`
         // reports that exit like any other.
-        let _ = sendmsg(&self.gate, &[IoSlice::new(b".")], &mut message, SendFlags::empty());
+        let _ = sendmsg(&self.gate, &[IoSlice::new(&valid_until)], &mut message, SendFlags::empty());
     }
 
     /// Returns whether the child has reported that it could not execute the command.
@@ -209,14 +213,14 @@ fn reap(child: &mut Child, command: Target) {
 /// failure.
 ///
 /// If `redlock run` exits before it opens the gate, the command is not executed, because nothing would stop
-/// the command when the lock expires.
+/// the command when the lock expires. The command is not executed after the lock's expiry either.
 pub(crate) fn start(command: &[OsString]) -> Failure {
     // Keep a copy of the gate for reporting a failed `exec`, because standard input is about to be replaced.
     // A successful `exec` closes the copy.
     let gate = io::stdin().as_fd().try_clone_to_owned();
-    match receive_input().and_then(dup2_stdin) {
-        Ok(()) => {
-            let failure = execute(command);
+    match wait_at_gate().and_then(|(input, valid_until)| dup2_stdin(input).map(|()| valid_until)) {
+        Ok(valid_until) => {
+            let failure = if now() < valid_until { execute(command) } else { expired_before_start() };
             let _ = gate.map(|gate| rustix::io::write(gate, b"!"));
             failure
         }
@@ -227,17 +231,23 @@ pub(crate) fn start(command: &[OsString]) -> Failure {
     }
 }
 
-/// Waits for `redlock run` to send the file descriptor for the command's standard input. The descriptor
-/// arrives through the gate, which is the current standard input of this process.
-fn receive_input() -> rustix::io::Result<OwnedFd> {
+/// Returns the failure for a command that was not started because its lock is no longer valid.
+pub(crate) fn expired_before_start() -> Failure {
+    Failure::new(LOST, "the command was not started, because the lock has expired")
+}
+
+/// Waits for `redlock run` to send the file descriptor for the command's standard input, and the time at
+/// which the lock expires. Both arrive through the gate, which is the current standard input of this process.
+fn wait_at_gate() -> rustix::io::Result<(OwnedFd, Duration)> {
+    let mut valid_until = [0; size_of::<u64>()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut message = RecvAncillaryBuffer::new(&mut space);
-    recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut [0])], &mut message, RecvFlags::empty())?;
+    recvmsg(io::stdin(), &mut [IoSliceMut::new(&mut valid_until)], &mut message, RecvFlags::empty())?;
     let files = message.drain().find_map(|part| match part {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
     });
-    files.ok_or(rustix::io::Errno::PIPE)
+    Ok((files.ok_or(rustix::io::Errno::PIPE)?, Duration::from_micros(u64::from_ne_bytes(valid_until))))
 }
 
 /// Replaces this process with the command. Returns only on failure.

@@ -47,6 +47,7 @@ pub(crate) fn monitored(
         state: Mutex::new(State {
             nodes: statuses,
             no_quorum: false,
+            removals: 0,
             minority: if quiet { MinorityWarning::Reported } else { MinorityWarning::NoLock },
         }),
     });
@@ -72,6 +73,8 @@ struct State {
     nodes: Vec<NodeStatus>,
     /// Whether the last message about the quorum said that no quorum is available.
     no_quorum: bool,
+    /// The number of releases to which a node has replied that it removed the keys.
+    removals: usize,
     minority: MinorityWarning,
 }
 
@@ -115,6 +118,11 @@ impl NodeMonitor {
         let describe =
             |node: &NodeStatus| format!("{}: {}", node.name, node.last_reply.as_deref().unwrap_or(NO_ANSWER));
         self.state().nodes.iter().map(describe).collect::<Vec<_>>().join("; ")
+    }
+
+    /// Returns how many times a node has replied to a release that it removed the keys.
+    pub(crate) fn removals(&self) -> usize {
+        self.state().removals
     }
 
     /// Records that the lock was acquired with these replies, which enables the warning about a failing
@@ -168,6 +176,7 @@ impl NodeMonitor {
     fn record_reply(&self, node: usize, operation: &str, took: Duration, answer: &NodeOutcome) {
         let mut state = self.state();
         let quorum = state.nodes.len() / 2 + 1;
+        state.removals += usize::from(matches!(answer, NodeOutcome::Removed));
         let status = &mut state.nodes[node];
         let (failed, reply_text) = (matches!(answer, NodeOutcome::Failed(_)), answer.to_string());
         // A successful release does not show that a node has recovered, unless a release was what failed. For

@@ -6,6 +6,9 @@
 //! `redlock run`, and all of their descendants. An orphan in another session is a daemon and does not belong
 //! to the job, unless it still had its parent when the job began to stop. Without a usable `/proc`, only the
 //! command's process group is known.
+//!
+//! Once the lock has expired, every signal to the job is replaced by SIGKILL. SIGCONT would wake a suspended
+//! job, and other signals would run its handlers, while another client may hold the lock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,6 +42,8 @@ pub(crate) struct Job {
 #[derive(Debug)]
 pub(crate) struct ProcessTree {
     pub(crate) job: Job,
+    /// The reading of [`now`] at which the lock expires, as far as this process knows.
+    pub(crate) valid_until: Duration,
     /// The process of `redlock run`, which adopts the job's orphans.
     supervisor: Option<Stat>,
     /// The watchdog is a child of the supervisor too, but it is not part of the job.
@@ -64,6 +69,7 @@ impl ProcessTree {
     pub(crate) fn new(job: Job, supervisor: Option<Stat>) -> Self {
         Self {
             job,
+            valid_until: Duration::ZERO,
             supervisor,
             watchdog: None,
             members: BTreeSet::new(),
@@ -166,14 +172,15 @@ impl ProcessTree {
     /// Sends a signal to the command and its process group.
     pub(crate) fn signal_command(&mut self, signal: Signal) -> Result<(), Errno> {
         self.is_ending |= signal == Signal::TERM;
-        self.job.command.signal(signal)
+        self.job.command.signal(signal, self.valid_until)
     }
 
     /// Sends a signal to the whole job. If signalling one group fails, the other groups are still signalled,
     /// and the first error is returned.
     pub(crate) fn signal_all(&mut self, signal: Signal) -> Result<(), Errno> {
         self.is_ending |= signal == Signal::TERM;
-        let results: Vec<_> = self.targets.iter().map(|target| target.signal(signal)).collect();
+        let results: Vec<_> =
+            self.targets.iter().map(|target| target.signal(signal, self.valid_until)).collect();
         results.into_iter().collect()
     }
 
@@ -252,8 +259,10 @@ impl Target {
         pid
     }
 
-    /// Sends a signal. It is not an error if the target no longer exists.
-    fn signal(self, signal: Signal) -> Result<(), Errno> {
+    /// Sends `signal`, or SIGKILL if the time `valid_until` has come. It is not an error if the target no
+    /// longer exists.
+    fn signal(self, signal: Signal, valid_until: Duration) -> Result<(), Errno> {
+        let signal = if now() < valid_until { signal } else { Signal::KILL };
         let sent = match self {
             Self::Group(pid) => kill_process_group(pid, signal),
             Self::Process(pid) => kill_process(pid, signal),

@@ -71,9 +71,11 @@ impl Supervisor<'_> {
                 holder,
             )?;
             let timeout = self.time_until_stop(lease.remaining()).min(WATCHDOG_START_TIMEOUT);
-            let mut watchdog = Watchdog::start(self.grace, timeout)
+            let watchdog = Watchdog::start(self.grace, timeout);
+            // Check the lock first, because a long pause also makes the watchdog's start time out.
+            running.tree.valid_until = expiry_of(&lease).ok_or_else(child::expired_before_start)?;
+            let mut watchdog = watchdog
                 .map_err(|error| Failure::new(OS_ERROR, format!("cannot start the watchdog: {error}")))?;
-            watchdog.valid_for(lease.remaining());
             watchdog.protect(&mut running.tree);
             running.open_gate();
             self.output.verbose(|| "started the command and its watchdog".to_owned());
@@ -152,17 +154,17 @@ impl Supervisor<'_> {
         // suspended.
         let clock = TokioRuntime::current();
         let start = clock.now();
-        // Remember the expiry time from the latest check, because a lease reports no remaining time once the
-        // lock is lost. The deadline for SIGKILL is based on this time.
-        let (mut valid_until, mut state) = (start + lease.remaining(), WatchState::default());
+        let mut state = WatchState::default();
         loop {
             let elapsed = clock.now() - start;
             let (ended, received) =
                 self.until_next_check(running, lease, signals, elapsed, state.terminated_at_limit).await;
             let (now, validity) = (clock.now(), lease.remaining());
-            if !validity.is_zero() {
-                valid_until = now + validity;
-                watchdog.valid_for(validity);
+            // Once the lock is lost, keep the expiry time from the previous check. The deadline for SIGKILL
+            // is based on that time.
+            if let Some(expiry) = expiry_of(lease) {
+                running.tree.valid_until = expiry;
+                watchdog.valid_until(expiry);
             }
             let crash = ended.filter(|_| running.surviving_target().is_some());
             let ended = ended.filter(|_| crash.is_none());
@@ -217,10 +219,7 @@ impl Supervisor<'_> {
                     return Err(reason);
                 }
                 (Some(reason), _) => {
-                    let validity = valid_until.saturating_duration_since(now);
-                    return match self
-                        .stop(reason, running, lease, watchdog, validity, state.terminated_at_limit)
-                        .await
+                    return match self.stop(reason, running, lease, watchdog, state.terminated_at_limit).await
                     {
                         StopReason::Crashed(_) if state.terminated_at_limit => Err(StopReason::AtMost),
                         StopReason::Crashed(status) => Ok(status),
@@ -231,7 +230,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Stops the job before the lock's remaining `validity` runs out, and returns the final stop reason.
+    /// Stops the job before the lock expires, and returns the final stop reason.
     /// `is_reported` says whether the message about `--at-most` has already been printed.
     async fn stop(
         &self,
@@ -239,12 +238,11 @@ impl Supervisor<'_> {
         running: &mut ChildProcess,
         lease: &Lease,
         watchdog: &mut Watchdog,
-        validity: Duration,
         is_reported: bool,
     ) -> StopReason {
-        let validity = validity.saturating_sub(self.arguments.ttl() / KILL_MARGIN_DIVISOR);
+        let latest = running.tree.valid_until.saturating_sub(self.arguments.ttl() / KILL_MARGIN_DIVISOR);
         // Compute the deadline before scanning the processes, because a scan can be slow on a busy machine.
-        let deadline = processes::now() + validity.min(self.grace);
+        let deadline = latest.min(processes::now() + self.grace);
         running.tree.scan();
         watchdog.update(&running.tree);
         watchdog.kill_at(deadline);
@@ -398,7 +396,6 @@ impl Supervisor<'_> {
         match Watchdog::start(self.grace, timeout) {
             Ok(replacement) => {
                 *watchdog = replacement;
-                watchdog.valid_for(lease.remaining());
                 watchdog.protect(&mut running.tree);
                 *reported = false;
                 self.output.print("the watchdog was killed, and has been replaced");
@@ -469,9 +466,11 @@ impl Supervisor<'_> {
 
     /// Releases the lock. Returns `false` only if the nodes report that the lock was no longer held.
     async fn release(&self, keep_alive: KeepAlive) -> bool {
-        let valid = keep_alive.is_valid();
+        let (valid, removals) = (keep_alive.is_valid(), self.monitor.removals());
         match keep_alive.unlock().await {
-            Ok(UnlockOutcome::NotHeld) => false,
+            // `NotHeld` can also mean that the validity ran out after the job had ended, which does not make
+            // the job fail. In that case, a quorum of the nodes still had the keys.
+            Ok(UnlockOutcome::NotHeld) if self.monitor.removals() - removals <= self.nodes.len() / 2 => false,
             Ok(UnlockOutcome::Kept { remaining, .. }) => {
                 self.output.verbose(|| format!("the lock remains held for another {}", readable(remaining)));
                 true
@@ -489,6 +488,13 @@ impl Supervisor<'_> {
             }
         }
     }
+}
+
+/// Returns the reading of [`processes::now`] at which the lock expires, or `None` if it is no longer valid.
+fn expiry_of(lease: &Lease) -> Option<Duration> {
+    // Read the clock first, so that a pause between the two readings cannot make the result too late.
+    let (now, validity) = (processes::now(), lease.remaining());
+    (!validity.is_zero()).then(|| now + validity)
 }
 
 /// The state that the supervisor keeps between checks, mainly so that it prints each warning only once.

@@ -80,9 +80,10 @@ impl Watchdog {
         Ok(Self { process, pipe, grace, known: BTreeSet::new() })
     }
 
-    /// Tells a new watchdog which job to stop.
+    /// Tells a new watchdog which job to stop, and when its lock expires.
     pub(crate) fn protect(&mut self, tree: &mut ProcessTree) {
         tree.watchdog = self.pid();
+        self.valid_until(tree.valid_until);
         self.send(&Message::Protect(tree.job.clone()));
         self.update(tree);
     }
@@ -97,9 +98,9 @@ impl Watchdog {
         }
     }
 
-    /// Tells the watchdog that the lock remains valid for `validity` from now.
-    pub(crate) fn valid_for(&mut self, validity: Duration) {
-        self.send(&Message::ValidUntil(now() + validity));
+    /// Tells the watchdog that the lock remains valid until the time `expiry`.
+    pub(crate) fn valid_until(&mut self, expiry: Duration) {
+        self.send(&Message::ValidUntil(expiry));
     }
 
     /// Tells the watchdog that the job is getting SIGTERM, and must be killed at `deadline`.
@@ -300,6 +301,7 @@ fn wait_for_trigger(
             Ok(Message::Protect(_)) | Err(_) => {}
         }
     };
+    tree.valid_until = valid_until;
     tree.is_terminated = kill_at.is_some();
     Some((tree, kill_at.unwrap_or(deadline), reason))
 }
