@@ -21,8 +21,11 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     println!("the import begins");
     // The sleep stands in for the import. An extension can fail, so watch for the loss of the lock as well.
     tokio::select! {
-        () = sleep(TTL * 3) => println!("done after three times the TTL; still locked: {}", import.is_valid()),
+        // Check for the loss first. After a pause both branches can be ready, and without `biased`, tokio
+        // picks one at random, so the import could continue under an expired lock.
+        biased;
         () = import.lost() => println!("another process may begin an import now: stop at once"),
+        () = sleep(TTL * 3) => println!("done after three times the TTL; still locked: {}", import.is_valid()),
     }
     println!("{:?}", import.unlock().await?);
     Ok(())

@@ -1,6 +1,6 @@
 //! Runs a closure under a lock. `using` acquires the lock, extends it while the closure's future runs, and
-//! releases it afterwards. If the lock is lost, `using` cancels the work by dropping the future at its next
-//! `await`.
+//! releases it afterwards. If the lock is lost, `using` cancels the work by dropping the future at the
+//! `await` where it is waiting.
 //!
 //! ```text
 //! cargo run --example using
