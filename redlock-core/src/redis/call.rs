@@ -16,8 +16,8 @@ use super::{
     command::Command,
     denial::{is_hash_denied, retryable_denial},
     known_server::{now, probe_timeout},
-    link::{ClientConnection, Deadline, Link},
-    reply::{Reply, Value},
+    link::{ClientConnection, Deadline, Link, NumberedReply},
+    reply::Reply,
 };
 use crate::{
     backend::BackendError,
@@ -51,7 +51,8 @@ impl<'a, C: ClientConnection> Call<'a, C> {
             let in_flight = self.link.in_flight(&self.deadline);
             let reply = connection.send(C::pack(&command), self.deadline.timeout).await;
             let reply = in_flight.receive(number, reply);
-            let reply = self.check_reply(&command, reply).map_err(|error| self.explain_error(error))?;
+            let reply =
+                self.check_reply(&command, (number, reply)).map_err(|error| self.explain_error(error))?;
             if self.voting_keys.is_some() && self.link.has_replaced(number) {
                 // The new connection may lead to another server, which has to be probed before the reply can count.
                 return box_cold(self.run(pin!(ready(Ok(reply))))).await;
@@ -116,7 +117,7 @@ impl<'a, C: ClientConnection> Call<'a, C> {
     fn check_reply(
         &self,
         command: &Command<'_>,
-        reply: Result<Value, BackendError>,
+        (number, reply): NumberedReply,
     ) -> Result<Reply, BackendError> {
         match (&reply, self.script_hash(command)) {
             (Err(error), _) if command.is_by_hash() && is_hash_denied(error) => {
@@ -128,7 +129,7 @@ impl<'a, C: ClientConnection> Call<'a, C> {
             _ => {}
         }
         let reply = reply?.into_reply();
-        if command.accepts(&reply) { Ok(reply) } else { Err(self.handle_unexpected_reply()) }
+        if command.accepts(&reply) { Ok(reply) } else { Err(self.handle_unexpected_reply(number)) }
     }
 
     /// Returns the keys to send with a probe, or `None` if this request needs no probe. A probe may be needed
@@ -176,9 +177,10 @@ impl<'a, C: ClientConnection> Call<'a, C> {
         retryable_denial(error).unsent().disconnected()
     }
 
-    /// Returns the error for a reply that does not fit its command, and stops trusting the connection.
-    pub(super) fn handle_unexpected_reply(&self) -> BackendError {
-        self.link.distrust();
+    /// Returns the error for a reply that does not fit its command, and stops trusting the connection with
+    /// this number.
+    pub(super) fn handle_unexpected_reply(&self, number: u64) -> BackendError {
+        self.link.distrust(number);
         Reply::unexpected()
     }
 
@@ -197,19 +199,20 @@ impl<'a, C: ClientConnection> Call<'a, C> {
 mod tests {
     use std::sync::atomic::{AtomicU8, Ordering};
 
+    use futures_util::FutureExt as _;
     use tokio::sync::Notify;
 
     use super::*;
     use crate::{
         BackendErrorKind, Extend, LockBackend as _, Release, Runtime, TokioRuntime,
-        redis::{Argument, Node, scripts::SERVER_INFO},
+        redis::{Argument, Node, Value, scripts::SERVER_INFO},
     };
 
     /// A connection to a fake server whose `run_id` is the given number.
     ///
     /// A command's first key selects the outcome: `broken` fails with a disconnection, `late` succeeds once
-    /// the `Notify` is signalled, and other keys succeed immediately. A probe is packed as `who`, and returns
-    /// the `run_id`.
+    /// the `Notify` is signalled, `misfit` gets a reply of the wrong type after yielding once, and other keys
+    /// succeed immediately. A probe is packed as `who`, and returns the `run_id`.
     #[derive(Clone)]
     struct FakeConnection(u8, Arc<Notify>);
 
@@ -228,6 +231,10 @@ mod tests {
                 "who" => return Ok(Value::Text(format!("run_id:{:040}", self.0).into())),
                 "broken" => return Err(BackendError::new(BackendErrorKind::Indeterminate, "").disconnected()),
                 "late" => self.1.notified().await,
+                "misfit" => {
+                    tokio::task::yield_now().await;
+                    return Ok(Value::Array(Vec::new()));
+                }
                 _ => {}
             }
             Ok(Value::Number(1))
@@ -238,14 +245,51 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn server_is_identified_again_when_a_successful_reply_arrives_after_a_reconnection() {
+    /// Returns a node that connects to a new fake server each time, and the signal for its `late` replies.
+    fn fake_node() -> (Node<FakeConnection>, Arc<Notify>) {
         let (next_id, send_late_reply) = (AtomicU8::new(1), Arc::new(Notify::new()));
         let notify = send_late_reply.clone();
         let connect = move || {
             Box::pin(ready(Ok(FakeConnection(next_id.fetch_add(1, Ordering::Relaxed), notify.clone())))) as _
         };
-        let node = Node::server(Arc::new(connect), None);
+        (Node::server(Arc::new(connect), None), send_late_reply)
+    }
+
+    /// Sends a release, which never probes the server, and returns whether it succeeded.
+    async fn release(node: &Node<FakeConnection>, key: &str) -> bool {
+        let token = "0".repeat(40).parse().unwrap();
+        node.release(Release::new(&key.into(), &token, Duration::from_secs(60))).await.is_ok()
+    }
+
+    #[tokio::test]
+    async fn misfit_reply_on_a_closed_connection_discards_the_replies_behind_it() {
+        let (node, send_late_reply) = fake_node();
+        assert!(release(&node, "any").await);
+        let misfit = async {
+            assert!(!release(&node, "misfit").await);
+            send_late_reply.notify_one();
+        };
+        let ((), behind, _) = tokio::join!(biased; misfit, release(&node, "late"), release(&node, "broken"));
+        assert!(!behind, "the reply may belong to another request");
+    }
+
+    #[tokio::test]
+    async fn misfit_reply_on_an_old_connection_leaves_the_new_connection_open() {
+        let (node, send_late_reply) = fake_node();
+        assert!(release(&node, "any").await);
+        let mut misfit = pin!(release(&node, "misfit"));
+        assert_eq!(misfit.as_mut().now_or_never(), None);
+        assert!(!release(&node, "broken").await && release(&node, "any").await);
+        let (on_new_connection, ()) = tokio::join!(biased; release(&node, "late"), async {
+            assert!(!misfit.await);
+            send_late_reply.notify_one();
+        });
+        assert!(on_new_connection);
+    }
+
+    #[tokio::test]
+    async fn server_is_identified_again_when_a_successful_reply_arrives_after_a_reconnection() {
+        let (node, send_late_reply) = fake_node();
         let (token, time) = ("0".repeat(40).parse().unwrap(), Duration::from_secs(60));
         let [any, late, broken] = ["any", "late", "broken"].map(Resources::from);
         let extend = |key| {

@@ -190,7 +190,7 @@ struct QueuedCommand<C: ClientConnection> {
 
 /// The number of the connection over which a command was sent, and the reply. The number is `NO_CONNECTION`
 /// if the command was never sent or its task was dropped.
-type NumberedReply = (u64, Result<Value, BackendError>);
+pub(super) type NumberedReply = (u64, Result<Value, BackendError>);
 
 /// The two ways in which a command can reach the server: immediately, or after the link has connected.
 enum Route<C: ClientConnection> {
@@ -315,25 +315,28 @@ impl<C: ClientConnection> Link<C> {
         (self.is_caller_managed() || !open.is_closed() && !state.reconnect.is_silent(now)).then_some(open)
     }
 
-    /// Stops trusting the current connection after a reply that did not match its command.
+    /// Stops trusting the connection with this number, after one of its replies did not match its command.
     ///
     /// Replies are matched to commands by their order, so later replies may also belong to the wrong
-    /// requests. The link closes its connection and discards the replies that are still in flight. For a
-    /// caller-managed connection, the link can only notify the client library.
-    pub(super) fn distrust(&self) {
+    /// requests. The link discards the replies that are still in flight on that connection, and closes the
+    /// connection if it is still open. For a caller-managed connection, the link can only notify the client
+    /// library.
+    pub(super) fn distrust(&self, number: u64) {
         let mut state = self.state();
-        let ConnectionState::Open(connection) = &state.connection else { return };
-        if self.connect.is_some() {
-            state.untrusted_up_to = state.connection_count;
-            state.connection = ConnectionState::Closed;
-        } else {
+        if !self.is_caller_managed() {
+            state.untrusted_up_to = state.untrusted_up_to.max(number);
+            if number == state.connection_count && matches!(state.connection, ConnectionState::Open(_)) {
+                state.connection = ConnectionState::Closed;
+            }
+        } else if let ConnectionState::Open(connection) = &state.connection {
             let connection = connection.clone();
             drop(state);
             connection.distrust();
         }
     }
 
-    /// Sends a command once, over the open connection or over the next one, and returns the server's reply.
+    /// Sends a command once, over the open connection or over the next one. Returns the number of that
+    /// connection and the server's reply.
     ///
     /// If the server is known to have the script with this `hash`, the command is changed to send the hash.
     pub(super) async fn send(
@@ -341,8 +344,11 @@ impl<C: ClientConnection> Link<C> {
         command: &mut Command<'_>,
         hash: Option<&str>,
         deadline: &Deadline,
-    ) -> Result<Value, BackendError> {
-        let route = self.route(command, hash, *deadline)?;
+    ) -> NumberedReply {
+        let route = match self.route(command, hash, *deadline) {
+            Ok(route) => route,
+            Err(error) => return (NO_CONNECTION, Err(error)),
+        };
         let in_flight = self.in_flight(deadline);
         let (number, reply) = match route {
             Route::Open { number, mut connection, packed } => {
@@ -353,7 +359,7 @@ impl<C: ClientConnection> Link<C> {
                 receiver.await.unwrap_or_else(|_| (NO_CONNECTION, Err(closed_error())))
             }
         };
-        in_flight.receive(number, reply)
+        (number, in_flight.receive(number, reply))
     }
 
     /// Returns the open connection and its number, if there is one and `accept` returns `true` for its server.

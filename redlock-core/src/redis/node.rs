@@ -232,8 +232,8 @@ impl<C: ClientConnection> LockBackend for Node<C> {
             request.notes && !call.link.server(|server| server.answer_matches(|answer| answer.denies_notes));
         let request = Inspect { notes, ..request };
         call.run(pin!(async {
-            let reply = call.link.send(&mut Command::inspect(&request), None, &call.deadline).await?;
-            reply.key_states(&request).ok_or_else(|| call.handle_unexpected_reply())
+            let (number, reply) = call.link.send(&mut Command::inspect(&request), None, &call.deadline).await;
+            reply?.key_states(&request).ok_or_else(|| call.handle_unexpected_reply(number))
         }))
         .await
     }
