@@ -24,6 +24,7 @@ mod distance;
 mod faults;
 mod held;
 mod overload;
+mod polls;
 mod processes;
 mod sharing;
 mod table;
@@ -121,6 +122,7 @@ const ROWS: &[Row] = &[
     ("one-task", cycles::one_task),
     ("many-tasks", cycles::many_tasks),
     ("allocations", allocations::allocations),
+    ("polls", polls::polls),
     ("faults", faults::faults),
     ("waiting", waiting::waiting),
     ("processes", processes::turns),
