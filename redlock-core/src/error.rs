@@ -329,6 +329,11 @@ impl FailedRound {
         Self { no_quorum_holds: false, ..Self::expired() }
     }
 
+    /// Returns the result for a call whose time ran out before it learned anything about the lock.
+    pub(crate) fn out_of_time() -> Self {
+        Self { reason: FailureReason::NoQuorum, ..Self::known_to_be_held() }
+    }
+
     pub(crate) fn report(self, resources: &Resources) -> Box<RoundReport> {
         let resources = resources.clone();
         let (attempts, replies) = (self.attempts, self.replies);

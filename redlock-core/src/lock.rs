@@ -33,6 +33,7 @@ pub(crate) mod hold;
 pub(crate) mod keep_alive;
 pub(crate) mod latch;
 pub(crate) mod lease;
+pub(crate) mod listeners;
 
 /// A distributed lock that this process has acquired.
 ///
@@ -549,13 +550,18 @@ impl Drop for Lock {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum UnlockOutcome {
-    /// A quorum of the servers still held the lock, and has now released it.
+    /// The lock was valid when the unlock began, and a quorum of the servers still had its keys and has
+    /// removed them.
     Released,
-    /// The lock had already been lost, because it expired or its keys were deleted. Another client may have
-    /// held it in the meantime.
+    /// The lock had already been lost, because it expired, its [`max_hold`](crate::LockRequest::max_hold)
+    /// passed or its keys were deleted. Another client may have held it in the meantime. Any keys that
+    /// remained are removed.
     NotHeld,
     /// The lock still excludes other clients, because its [`min_hold`](crate::LockRequest::min_hold) has not
     /// passed. The keys expire when the minimum hold ends, even if this process exits.
+    ///
+    /// The lock was valid when the unlock began, but this outcome does not confirm that the servers still had
+    /// its keys. You get it even if no server replies.
     #[non_exhaustive]
     Kept {
         /// The shortest time for which no other client can acquire the lock. The keys outlive this time by
@@ -699,11 +705,11 @@ async fn release(state: &LeaseState, min_hold_end: Option<Instant>) -> Result<Un
             None => released.await,
         };
         match released {
-            Ok(true) => Ok(UnlockOutcome::Released),
+            Ok(true) if was_valid => Ok(UnlockOutcome::Released),
             Err(failed) if was_valid => Err(failed.into_holder_error(&claim.resources)),
-            // Either the nodes replied that the keys were gone, or too few nodes replied but the lock was
-            // already known to be expired or lost.
-            Ok(false) | Err(_) => {
+            // Keys on a quorum prove nothing once the lock has expired. Another client may have held the lock
+            // before a delayed request wrote one of those keys.
+            Ok(_) | Err(_) => {
                 state.report_lost(Loss::Gone);
                 Ok(UnlockOutcome::NotHeld)
             }

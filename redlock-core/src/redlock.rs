@@ -260,17 +260,21 @@ impl Redlock {
     ///
     /// # Losing the lock
     ///
-    /// If the lock is lost, `using` cancels the closure by dropping its future at an `.await`. Provided that
-    /// the closure does not block its thread, the cancellation happens no later than the end of the lock's
-    /// *validity*: the time for which you can rely on the lock, which is slightly shorter than the TTL. Make
-    /// the work safe to interrupt.
+    /// `using` checks the lock before it calls the closure and before every poll. If the lock is lost, `using`
+    /// cancels the closure by dropping its future at an `.await`, so make the work safe to interrupt. The
+    /// closure does not resume after the end of the lock's *validity* (the time for which you can rely on the
+    /// lock, which is slightly shorter than the TTL), even if the process was paused. The only exception is a
+    /// closure that is itself waiting in [`Lease::lost`].
+    ///
+    /// The lock can still expire between two `.await`s, or while a request to your data store is in flight.
+    /// Use a [fencing token](Lock::fence) if such a late write could do harm.
     ///
     /// A background task extends the lock. That task needs a free worker thread: if all of the async
     /// runtime's threads are blocked for longer than the remaining validity, the lock is lost.
     ///
-    /// If the closure completes, `using` returns its value, even if the lock was lost in the meantime or
-    /// cannot be released. Use [`with_outcome`](LockRequest::with_outcome) to learn whether you still held
-    /// the lock at the end.
+    /// If the closure completes, `using` returns its value, even if the lock was lost during the closure's
+    /// last step or cannot be released. Use [`with_outcome`](LockRequest::with_outcome) to learn whether you
+    /// still held the lock at the end.
     ///
     /// Threads and tasks that the closure starts can outlive it. Give each thread or task a clone of the
     /// [`Lease`], and make that thread or task stop when the lease becomes invalid. Other clients cannot
@@ -279,7 +283,7 @@ impl Redlock {
     /// # Errors
     ///
     /// * Any error of [`lock`](Self::lock) if the lock could not be acquired. The closure did not run.
-    /// * [`Error::Lost`] if the lock was lost and the closure was cancelled.
+    /// * [`Error::Lost`] if the lock was lost, and the closure was cancelled or never called.
     ///
     /// # Cancellation
     ///
@@ -321,8 +325,8 @@ impl Redlock {
     /// # Limits of the wait
     ///
     /// If a task still has the [`Lease`] of a dropped lock, `idle` waits for that task to drop the lease, and
-    /// for the release that follows. `idle` does not wait for locks that are still held, or for the retries
-    /// of a release that has failed.
+    /// for the release that follows. `idle` does not wait for keys that have expired, for locks that are
+    /// still held, or for the retries of a release that has failed.
     ///
     /// `idle` returns after 10 s at the latest. If you set a
     /// [`node_timeout`](crate::RedlockBuilder::node_timeout), the limit is `5 x node_timeout` instead.
@@ -437,7 +441,7 @@ impl Redlock {
     ///
     /// * [`Error::Lost`] if the old lock token is no longer on a quorum of the servers, because the lock has
     ///   expired or another process has used the parts. You also get this error if the lock's
-    ///   [`max_hold`](LockParts::max_hold) is used up.
+    ///   [`max_hold`](LockParts::max_hold) ends before or during the call, which then releases the lock.
     /// * [`Error::NoQuorum`] if too few servers replied. Some servers may already have replaced the old lock
     ///   token with the new one, and the call releases the lock on those servers. A second call with the same
     ///   parts can succeed if a quorum of the servers still have the old lock token.
@@ -471,19 +475,23 @@ impl Redlock {
         }
         let start = nodes.now();
         let key_ttl = ttl.max(nodes.drift().ttl_for(parts.remaining.min(MAX_TTL), longest_ttl));
-        if parts.max_hold.is_some_and(|left| nodes.ttl(left.min(key_ttl.get())).is_err()) {
-            // Too little of the maximum hold remains for a valid lock.
-            return Err(FailedRound::expired().into_loss(&resources, LossCause::MaxHold));
-        }
-        let key_ttl = min_hold_ttl.map_or(key_ttl, |min_hold_ttl| min_hold_ttl.max(key_ttl));
         let old = Claim::handed_over(resources, parts.token.clone(), longest_ttl, nodes.len());
         let old = old.sharing(parts.shared);
+        if parts.max_hold.is_some_and(|left| nodes.ttl(left.min(key_ttl.get())).is_err()) {
+            // Too little of the maximum hold remains for a valid lock, so no process can use the keys.
+            let error = FailedRound::expired().into_loss(&old.resources, LossCause::MaxHold);
+            nodes.release_all(&Arc::new(old)).start().await;
+            return Err(error);
+        }
+        let key_ttl = min_hold_ttl.map_or(key_ttl, |min_hold_ttl| min_hold_ttl.max(key_ttl));
         let takeover = Takeover::new(nodes, old, parts.fence, key_ttl, self.note.clone());
         let claim = takeover.claim();
         let ticket = waiters.ticket(&claim.resources, parts.fence.is_some());
         let take_over = move || async move {
             let won = takeover.decide(start).await?;
-            Ok(Lock::new(nodes, won, ttl, &hold, ticket).with_note_sent().await)
+            let lock = Lock::new(nodes, won, ttl, &hold, ticket).with_note_sent().await;
+            // The maximum hold may have ended during the round. Dropping the lock then releases it.
+            if lock.is_valid() { Ok(lock) } else { Err(lock.state().loss_error()) }
         };
         let (telemetry, clock) = (nodes.telemetry(), &**nodes.runtime());
         let call = Call::begin(telemetry, CallKind::Extend, clock, &claim.resources, Some(&claim.token));

@@ -24,6 +24,7 @@ pub(crate) mod annotation;
 pub(crate) mod best_effort;
 pub(crate) mod claim;
 pub(crate) mod cleanup;
+pub(crate) mod deferred;
 pub(crate) mod fan_out;
 mod fencing;
 pub(crate) mod held;

@@ -142,7 +142,13 @@ impl<'a> Waiting<'a> {
         if !params.shared {
             call.back_off_for_other_processes().await?;
         }
-        Ok(call)
+        if call.attempts.is_overdue(call.attempt_start) { Err(call.overdue_error()) } else { Ok(call) }
+    }
+
+    /// Returns the error for a call whose time has run out before it could make an attempt.
+    pub(crate) fn overdue_error(&self) -> Error {
+        let failed = self.ticket.known_refusal().unwrap_or_else(FailedRound::out_of_time);
+        FailedRound { attempts: 0, ..failed }.into_acquire_error(&self.params.resources)
     }
 
     /// Joins this lock manager's wait queue for the resources, and waits for the calls that are ahead.
@@ -232,7 +238,7 @@ impl<'a> Waiting<'a> {
             Next::Never => refusal = self.explain_refusal(rollback, &failed).await,
         }
         // The call's timeout may have passed during the wait, because timers can fire late.
-        if next != Next::Never && !self.attempts.time_left(self.attempt_start).is_zero() {
+        if next != Next::Never && !self.attempts.is_overdue(self.attempt_start) {
             return Ok(());
         }
         refusal.is_held_locally = self.ticket.is_held(nodes.now());

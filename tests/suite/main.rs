@@ -13,6 +13,7 @@ mod cli {
     mod at_least;
     mod descendants;
     mod loss;
+    mod pauses;
     pub(crate) mod process;
     mod process_tree;
     mod runs;
@@ -71,6 +72,7 @@ mod servers {
     mod names;
     mod notes;
     pub(crate) mod ordering;
+    mod paused_holder;
     mod queue;
     mod replicas;
     mod restart_guard;
@@ -93,6 +95,7 @@ mod in_memory {
     mod contention;
     mod duplicate_servers;
     mod errors;
+    mod expired;
     mod extending;
     mod fenced_holds;
     pub(crate) mod fencing;

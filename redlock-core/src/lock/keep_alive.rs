@@ -11,7 +11,7 @@ use crate::{
     extender::{Extendable, ExtenderEntry, Load, NextExtension},
     lock::{
         Lock, UnlockOutcome,
-        lease::{Lease, LeaseState},
+        lease::{Lease, LeaseRef, LeaseState},
     },
     rules::renewal::Renewal,
     runtime::BoxFuture,
@@ -30,8 +30,10 @@ use crate::{
 /// # async fn work() {}
 /// let guard = redlock.lock("backup", Duration::from_secs(10)).await?.keep_alive();
 /// tokio::select! {
-///     () = work() => println!("the work finished"),
+///     // Check the lock first. After a pause, both branches can be ready, and the work must not resume.
+///     biased;
 ///     () = guard.lost() => eprintln!("the lock was lost, so the work was cancelled"),
+///     () = work() => println!("the work finished"),
 /// }
 /// guard.unlock().await?;
 /// # Ok(())
@@ -140,8 +142,10 @@ impl KeepAlive {
     /// # async fn example(guard: redlock_core::KeepAlive) -> Result<(), redlock_core::Error> {
     /// # async fn lead() {}
     /// tokio::select! {
-    ///     () = lead() => {}
+    ///     // Check the lock first. After a pause, both branches can be ready, and the work must not resume.
+    ///     biased;
     ///     () = guard.lost() => eprintln!("this process is no longer the leader"),
+    ///     () = lead() => {}
     /// }
     /// # Ok(())
     /// # }
@@ -202,6 +206,10 @@ impl KeepAlive {
     /// Dropping the future releases the lock in the background.
     pub async fn unlock(self) -> Result<UnlockOutcome, Error> {
         self.stop().unlock().await
+    }
+
+    pub(crate) fn state(&self) -> &LeaseRef {
+        self.lock.state()
     }
 }
 

@@ -6,24 +6,29 @@
 //! dropped lock.
 
 use std::{
-    fmt, mem,
+    fmt,
+    future::poll_fn,
+    mem,
     num::NonZeroU64,
     ops::Deref,
+    pin::pin,
+    ptr,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicUsize, Ordering},
     },
+    task::Poll,
     time::{Duration, Instant},
 };
 
-use futures_util::future::{Either, select};
+use futures_util::{FutureExt as _, future::select};
 
 use crate::{
     error::{Error, FailedRound, LossCause},
-    lock::latch::Latch,
+    lock::{latch::Latch, listeners::Listeners},
     queue::Ticket,
     resources::Resources,
-    round::{annotation, claim::Claim, held, nodes::Nodes},
+    round::{annotation, claim::Claim, deferred::DeferredRelease, held, nodes::Nodes},
     rules::drift::Ttl,
     telemetry::{Call, CallKind, LockTelemetry, Loss, Outcome},
 };
@@ -155,8 +160,10 @@ impl Lease {
     /// # async fn example(lease: redlock_core::Lease) -> Result<(), redlock_core::Error> {
     /// # async fn work() {}
     /// tokio::select! {
-    ///     () = work() => println!("the work finished"),
+    ///     // Check the lock first. After a pause, both branches can be ready, and the work must not resume.
+    ///     biased;
     ///     () = lease.lost() => eprintln!("the lock is no longer held, so the work was cancelled"),
+    ///     () = work() => println!("the work finished"),
     /// }
     /// # Ok(())
     /// # }
@@ -166,11 +173,24 @@ impl Lease {
     /// partition. It sends no request. If the lock's keys are deleted on the servers, the method keeps
     /// waiting until the next extension finds them missing or the lock expires.
     ///
+    /// # In the closure of `using`
+    ///
+    /// If the closure of [`using`](crate::Redlock::using) has polled this future and not dropped it, the
+    /// closure is polled once more after the loss, so that it can return a value. The closure must not resume
+    /// its work in that poll. Create the future inside the `select!`, as the example does, because a future
+    /// that outlives the `select!` also lets the closure resume at any later `.await`.
+    ///
     /// # Cancellation
     ///
     /// Dropping the future has no effect on the lock.
     pub async fn lost(&self) {
-        self.state.ended().await;
+        let (mut ended, mut listener) = (pin!(self.state.ended()), None);
+        poll_fn(|cx| {
+            // Register at every poll, because the future can move between the closure and another task.
+            listener = self.state.listeners.register();
+            ended.as_mut().poll(cx)
+        })
+        .await;
     }
 }
 
@@ -222,9 +242,10 @@ impl Deref for LeaseRef {
 impl Drop for LeaseRef {
     fn drop(&mut self) {
         if self.ref_count.fetch_sub(1, Ordering::AcqRel) == 1 {
-            let pending_release = self.state().pending_release.take();
-            if pending_release.is_some() {
-                self.release_in_background();
+            let Some(PendingRelease { deferred }) = self.state().pending_release.take() else { return };
+            self.release_in_background();
+            if let Some(deferred) = deferred {
+                self.nodes.deferred_releases.remove(deferred);
             }
         }
     }
@@ -242,6 +263,7 @@ pub(crate) struct LeaseState {
     state: Mutex<Validity>,
     /// The signal that wakes the tasks in [`LeaseState::ended`] when the lease is ended.
     end_signal: Latch,
+    pub(crate) listeners: Listeners,
     /// The number of [`LeaseRef`] values that refer to this state.
     ref_count: AtomicUsize,
     /// The lock's place at the front of the lock manager's wait queue. Other calls of this manager that want
@@ -280,9 +302,15 @@ struct Validity {
     /// The end of the minimum hold, if the lock was unlocked or dropped before that time while it was still
     /// valid. The keys must not be removed before then.
     kept_until: Option<Instant>,
-    /// A clone of the manager's counter of background work, which is stored when the `Lock` is dropped. It
-    /// tells the last [`LeaseRef`] to release the lock, and makes `Redlock::idle` wait until then.
-    pending_release: Option<Arc<()>>,
+    /// The release that the last [`LeaseRef`] must start. It is stored when the `Lock` is dropped.
+    pending_release: Option<PendingRelease>,
+}
+
+/// The release of a lock that was dropped without `unlock`.
+#[derive(Debug)]
+struct PendingRelease {
+    /// The entry that makes `Redlock::idle` wait, if the release has to wait for a [`Lease`].
+    deferred: Option<DeferredRelease>,
 }
 
 impl LeaseState {
@@ -306,8 +334,8 @@ impl LeaseState {
         });
         let telemetry = LockTelemetry::begin(nodes.telemetry(), &**nodes.runtime());
         let (end_signal, ticket) = (Latch::default(), Mutex::new(ticket));
-        let ref_count = AtomicUsize::new(1);
-        Self { nodes, claim, acquired_at, fence, state, end_signal, ref_count, ticket, telemetry }
+        let (listeners, ref_count) = (Listeners::default(), AtomicUsize::new(1));
+        Self { nodes, claim, acquired_at, fence, state, end_signal, listeners, ref_count, ticket, telemetry }
     }
 
     /// Returns how long the lock remains valid, or `None` if it has expired or the lease has been ended.
@@ -366,7 +394,14 @@ impl LeaseState {
     /// lock.
     pub(crate) fn end_by_drop(&self) {
         self.end();
-        self.state().pending_release = Some(self.nodes.settings().background.clone());
+        let deferred = (self.ref_count.load(Ordering::Acquire) > 1).then(|| DeferredRelease {
+            keys_expire: self.confirmed_at() + self.claim.ledger.ttl().get(),
+            lock: ptr::from_ref(self).addr(),
+        });
+        if let Some(deferred) = deferred {
+            self.nodes.deferred_releases.insert(deferred);
+        }
+        self.state().pending_release = Some(PendingRelease { deferred });
     }
 
     /// Returns the lock's first key without the key prefix.
@@ -434,12 +469,18 @@ impl LeaseState {
 
     /// Waits until the lease is ended or the lock expires. The wait uses a local timer, so it completes even
     /// if no node is reachable.
+    ///
+    /// Every poll reads the clock, because a task can run before its timers fire when a paused process
+    /// resumes. `Pending` therefore means that the lock is valid.
     pub(crate) async fn ended(&self) {
         while self.remaining().is_some() {
             let expiry = self.nodes.settings().sleep_until(self.valid_until());
-            if let Either::Left(_) = select(self.end_signal.wait(), expiry).await {
-                return;
-            }
+            let mut woken = select(self.end_signal.wait(), expiry);
+            poll_fn(|cx| {
+                let is_waiting = woken.poll_unpin(cx).is_pending() && self.remaining().is_some();
+                if is_waiting { Poll::Pending } else { Poll::Ready(()) }
+            })
+            .await;
         }
         if !self.state().has_ended {
             self.report_lost(Loss::Expired);

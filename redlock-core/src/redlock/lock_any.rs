@@ -31,6 +31,7 @@ use crate::{
     resources::Resources,
     round::inspection::Inspection,
     rules::{backoff::Contention, quorum::quorum},
+    settings::MIN_TIMEOUT,
     waiting::{Waiting, attempts::Attempts, release_watch::ReleaseWatch},
 };
 
@@ -45,6 +46,9 @@ pub(crate) async fn acquire_any(manager: &Manager, params: &AcquireParams) -> Re
     let is_behind = params.is_queued() && waiting.ticket.join(waiting.attempt_start, node_timeout);
     if is_behind && waiting.start_or_continue_delay() {
         waiting.wait(search.until_one_is_free(&mut first)).await?;
+        if waiting.attempts.is_overdue(waiting.attempt_start) {
+            return Err(waiting.overdue_error());
+        }
     } else if !is_behind && params.retry.allows_attempt_after(1) {
         // Guess only if a second attempt is allowed. A call with a single attempt first checks which names
         // are free.
@@ -84,6 +88,9 @@ pub(crate) async fn acquire_any(manager: &Manager, params: &AcquireParams) -> Re
         let waited = waiting.wait(async { are_held && search.until_one_is_free(&mut first).await }).await;
         if let Err(known_refusal) = waited {
             return Err(if are_held { error } else { known_refusal });
+        }
+        if search.is_out_of_time() {
+            return Err(error);
         }
     }
 }
@@ -244,6 +251,13 @@ impl<'a> Search<'a> {
         candidate: Candidate<'_>,
         last_error: &mut Option<Error>,
     ) -> Result<Option<Lock>, Error> {
+        let now = self.manager.nodes.now();
+        if self.deadline.is_some_and(|deadline| now.saturating_duration_since(deadline) >= MIN_TIMEOUT) {
+            let failed = FailedRound { attempts: self.attempts, ..FailedRound::out_of_time() };
+            return Err(last_error
+                .take()
+                .unwrap_or_else(|| failed.into_acquire_error(&self.params.resources)));
+        }
         let error = match acquire(
             self.manager,
             &self.params.for_one_name(&candidate.name, self.attempts, self.time_left()),

@@ -1,7 +1,8 @@
 //! Runs a closure under a lock that is extended automatically, for `Redlock::using`.
 //!
 //! [`UsingFuture`] is a state machine that acquires the lock, polls the closure's future, and then releases
-//! the lock. If the lock is lost first, the closure is cancelled by dropping its future.
+//! the lock. It checks the lease before every poll. If the lock is lost, it cancels the closure by dropping
+//! the closure's future.
 
 use std::{
     fmt,
@@ -66,9 +67,9 @@ where
     /// Runs the closure under the lock, and returns its value together with the result of the release.
     ///
     /// Awaiting the request directly returns `Ok` whenever the closure completes, even if the lock was lost
-    /// shortly before. During the release, each server reports whether it still stored your lock token, so
-    /// the result of the release tells you whether you held the lock until the end. Call this method last,
-    /// after any options.
+    /// during the closure's last step. [`UnlockOutcome::Released`] confirms that you held the lock until the
+    /// end. [`UnlockOutcome::Kept`] does not, because it needs no reply from any server. Call this method
+    /// last, after any options.
     ///
     /// If a task still has a clone of the [`Lease`] when the closure completes, the lock cannot be released
     /// yet. This method then extends the lock once to check that it is still held, and returns
@@ -147,20 +148,37 @@ enum Stage<F, Fut: Future> {
 /// while the lock is still held.
 struct Running<Fut> {
     routine: Pin<Box<Fut>>,
-    /// Completes when the lock is lost.
+    /// Completes when the lock is lost. Polling this future checks the lease.
     lost: BoxFuture<'static, ()>,
     /// Owns the lock, and extends it in the background.
     guard: KeepAlive,
 }
 
 impl<Fut: Future> Running<Fut> {
-    fn new(lock: Lock, routine: impl FnOnce(Lease) -> Fut) -> Self {
+    /// Starts extending the lock, and calls the closure unless the lock has expired by then.
+    fn start(lock: Lock, routine: impl FnOnce(Lease) -> Fut, cx: &mut Context<'_>) -> Result<Self, Error> {
         let guard = lock.keep_alive();
-        let lease = guard.lease();
-        Self {
-            routine: Box::pin(routine(guard.lease())),
-            lost: Box::pin(async move { lease.lost().await }),
-            guard,
+        let state = guard.state().uncounted_ref();
+        let mut lost: BoxFuture<'static, ()> = Box::pin(async move { state.ended().await });
+        if lost.as_mut().poll(cx).is_ready() {
+            return Err(guard.state().loss_error());
+        }
+        Ok(Self { routine: Box::pin(routine(guard.lease())), lost, guard })
+    }
+
+    /// Polls the closure if the lock is still valid. Returns `Ready(None)` if the lock is lost.
+    ///
+    /// A closure that is waiting in [`Lease::lost`] is polled once more after the loss, so that it can return
+    /// a value.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Fut::Output>> {
+        let is_lost = self.lost.as_mut().poll(cx).is_ready();
+        let listeners = &self.guard.state().listeners;
+        if is_lost && !listeners.any() {
+            return Poll::Ready(None);
+        }
+        match listeners.in_closure(|| self.routine.as_mut().poll(cx)) {
+            Poll::Pending if is_lost => Poll::Ready(None),
+            polled => polled.map(Some),
         }
     }
 
@@ -210,16 +228,14 @@ where
             // future and releases the lock immediately.
             match mem::replace(&mut self.0, Stage::Ended) {
                 Stage::Acquiring { mut lock, routine } => match lock.as_mut().poll(cx) {
-                    Poll::Ready(lock) => self.0 = Stage::Running(Running::new(lock?, routine)),
+                    Poll::Ready(lock) => self.0 = Stage::Running(Running::start(lock?, routine, cx)?),
                     Poll::Pending => {
                         self.0 = Stage::Acquiring { lock, routine };
                         return Poll::Pending;
                     }
                 },
-                Stage::Running(mut running) => {
-                    // Poll the closure before checking for a lost lock, so that a closure that awaits
-                    // `Lease::lost` can still return its own result.
-                    if let Poll::Ready(output) = running.routine.as_mut().poll(cx) {
+                Stage::Running(mut running) => match running.poll(cx) {
+                    Poll::Ready(Some(output)) => {
                         let lock = running.end().stop();
                         let unlock = if lock.state().is_last() {
                             Box::pin(lock.unlock())
@@ -227,13 +243,13 @@ where
                             defer_release(lock)
                         };
                         self.0 = Stage::Releasing { unlock, output };
-                    } else if running.lost.as_mut().poll(cx).is_ready() {
-                        return Poll::Ready(Err(running.end().stop().state().loss_error()));
-                    } else {
+                    }
+                    Poll::Ready(None) => return Poll::Ready(Err(running.end().state().loss_error())),
+                    Poll::Pending => {
                         self.0 = Stage::Running(running);
                         return Poll::Pending;
                     }
-                }
+                },
                 Stage::Releasing { mut unlock, output } => {
                     if let Poll::Ready(outcome) = unlock.as_mut().poll(cx) {
                         return Poll::Ready(Ok((output, outcome)));

@@ -24,6 +24,7 @@ use crate::{
     resources::Resources,
     round::{
         claim::Claim,
+        deferred::DeferredReleases,
         fan_out::FanOut,
         node::Node,
         request::{Action, Request},
@@ -51,6 +52,7 @@ pub(crate) struct Nodes {
     nodes: Arc<[Arc<Node>]>,
     /// The schedulers that extend locks automatically, one for each async runtime.
     pub(crate) extenders: PerRuntime<Extender>,
+    pub(crate) deferred_releases: DeferredReleases,
 }
 
 impl Nodes {
@@ -70,7 +72,14 @@ impl Nodes {
             let settings = settings.clone();
             PerRuntime::new(move || Extender::new(settings.clone()))
         };
-        Self { settings, telemetry, entropy, nodes, extenders }
+        Self {
+            settings,
+            telemetry,
+            entropy,
+            nodes,
+            extenders,
+            deferred_releases: DeferredReleases::default(),
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -136,7 +145,8 @@ impl Nodes {
 
     /// Returns whether any background request or release is unfinished. `Redlock::idle` waits for them.
     pub(crate) fn has_background_work(&self) -> bool {
-        Arc::strong_count(&self.settings.background) > 1
+        // A deferred release is removed only after its background task has started, so check it first.
+        self.deferred_releases.any_has_keys(self.now()) || Arc::strong_count(&self.settings.background) > 1
     }
 
     pub(crate) fn settings(&self) -> &Settings {

@@ -129,6 +129,13 @@ impl<'a> Attempts<'a> {
         }
     }
 
+    /// Returns whether it is too late to start an attempt at `now`, for example because the process was
+    /// paused. Only the first attempt may start after the deadline, and by less than [`MIN_TIMEOUT`].
+    pub(crate) fn is_overdue(&self, now: Instant) -> bool {
+        let grace = if self.made == 0 { MIN_TIMEOUT } else { Duration::ZERO };
+        self.deadline.is_some_and(|deadline| now >= deadline && now - deadline >= grace)
+    }
+
     /// Records an attempt that started at `begun` and failed at `now`, and decides whether and when to retry.
     pub(crate) fn after_failure(
         &mut self,

@@ -115,6 +115,16 @@ impl Checks {
         self.kept.push(Kept { client, process, resources, shared, until });
     }
 
+    /// Returns the first client that acquired a conflicting lock after the lock with this index.
+    pub(super) fn next_holder(&self, hold: usize) -> Option<usize> {
+        let earlier = &self.holds[hold];
+        let conflicts = |later: &&Hold| {
+            !(earlier.shared && later.shared)
+                && common_resource(&earlier.resources, &later.resources).is_some()
+        };
+        self.holds[hold + 1..].iter().find(conflicts).map(|later| later.client)
+    }
+
     pub(super) fn record_loss_noticed(&mut self, hold: usize) {
         self.holds[hold].loss_noticed = true;
     }

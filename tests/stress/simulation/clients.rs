@@ -188,7 +188,7 @@ impl Client {
                 self.trace(|| "hands its lock over".to_owned());
                 self.world.offer_transfer(lock.into_parts());
             }
-            _ => match lock.unlock().await {
+            _ => match self.unlock(lock, hold).await {
                 Ok(found) => {
                     self.trace(|| format!("unlocks: {found:?}"));
                     if let UnlockOutcome::Kept { remaining, .. } = found {
@@ -211,7 +211,32 @@ impl Client {
         }
     }
 
-    /// Runs a closure under a lock with `using`. The closure sleeps, and sometimes panics.
+    /// Unlocks a lock, and checks that the outcome is true.
+    async fn unlock(&self, lock: Lock, hold: usize) -> Result<UnlockOutcome, Error> {
+        let ending = self.ending(hold, lock.is_valid());
+        lock.unlock().await.inspect(|outcome| self.check_outcome(ending, *outcome))
+    }
+
+    /// Returns the state of a lock whose unlock is about to begin.
+    fn ending(&self, hold: usize, is_valid: bool) -> Ending {
+        let next_holder = self.world.checks().next_holder(hold);
+        Ending { is_valid, next_holder: next_holder.filter(|_| !self.world.rules.assumptions_broken) }
+    }
+
+    /// Checks that `Released` is reported only for a lock that was held until its unlock began.
+    fn check_outcome(&self, Ending { is_valid, next_holder }: Ending, outcome: UnlockOutcome) {
+        let client = self.number;
+        if outcome == UnlockOutcome::Released {
+            assert_eq!(
+                next_holder, None,
+                "client {client} got `Released` after another client held the lock"
+            );
+            assert!(is_valid, "client {client} got `Released` for a lock that had expired");
+        }
+    }
+
+    /// Runs a closure under a lock with `using`. The closure works in several steps, and sometimes panics. A
+    /// third of the closures also wait for the loss of their lock.
     async fn run_using(&self, rng: &mut ChaCha8Rng) {
         let length = rng.random_range(0..3_000);
         let called_at = self.world.runtime.elapsed();
@@ -222,17 +247,40 @@ impl Client {
         let panics = rng.random_bool(0.05);
         let used = request.using(|lease| async move {
             self.trace(|| format!("runs a routine, valid for {:?}", lease.remaining()));
-            let hold = self.record_acquired(lease, None, AcquiredBy::Using { called_at }, shared);
+            let hold = self.record_acquired(lease.clone(), None, AcquiredBy::Using { called_at }, shared);
             let _hold_guard = HoldGuard { client: self, hold };
-            self.sleep(length).await;
+            tokio::select! {
+                biased;
+                () = lease.lost(), if length % 3 == 0 => {}
+                () = self.work(&lease, length) => {}
+            }
             if panics {
                 // Unlike `panic!`, `resume_unwind` skips the panic hook, so nothing is printed.
                 resume_unwind(Box::new(ClosurePanic));
             }
+            self.ending(hold, lease.is_valid())
         });
-        match used.await {
+        let used = if length % 2 == 0 {
+            used.await.map(drop)
+        } else {
+            let check = |(ending, outcome): (_, Result<_, _>)| {
+                outcome.into_iter().for_each(|outcome| self.check_outcome(ending, outcome));
+            };
+            used.with_outcome().await.map(check)
+        };
+        match used {
             Ok(()) => self.world.record_outcome(self.number, Outcome::Used),
             Err(error) => self.record_failure(&error),
+        }
+    }
+
+    /// Works for `length` milliseconds, and checks that the lease is valid at every step.
+    async fn work(&self, lease: &Lease, length: u64) {
+        let check = || assert!(lease.is_valid(), "client {} takes a step with an invalid lease", self.number);
+        check();
+        for step in [length / 2, length - length / 2] {
+            self.sleep(step).await;
+            check();
         }
     }
 
@@ -326,6 +374,14 @@ enum AcquiredBy {
     Using { called_at: Duration },
     /// Through `from_parts`. The fencing token was already checked when the lock was first acquired.
     Transfer,
+}
+
+/// The state of a lock at the moment when its unlock begins.
+#[derive(Clone, Copy)]
+struct Ending {
+    is_valid: bool,
+    /// A client that has acquired a conflicting lock in the meantime.
+    next_holder: Option<usize>,
 }
 
 /// The payload of the deliberate panic in a `using` closure.
