@@ -536,3 +536,117 @@ impl IntoFuture for LockRequest {
         Box::pin(self.run())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MemoryBackend, Redlock, runtime::tests::IdleRuntime};
+
+    /// Calls the setters that `$words` lists on a builder or a request, in order. Times are in milliseconds.
+    macro_rules! set {
+        ($target:expr, $words:expr) => {
+            $words.split_whitespace().fold($target, |target, word| {
+                let (name, number) = word.split_once('=').unwrap_or((word, "0"));
+                let number: u32 = number.parse().unwrap();
+                let time = Duration::from_millis(number.into());
+                match name {
+                    "count" => target.retry_count(number),
+                    "forever" => target.retry_forever(),
+                    "max" => target.max_attempts(number),
+                    "timeout" => target.acquire_timeout(time),
+                    "delay" => target.retry_delay(time),
+                    "jitter" => target.retry_jitter(time),
+                    "custom" => target.retry_delays(move || [time]),
+                    _ => panic!("unknown setter {name}"),
+                }
+            })
+        };
+    }
+
+    /// Describes the retry policy of a call, and leaves out the limits and delays that it does not have.
+    fn resolved(builder: &str, call: &str) -> String {
+        let node = MemoryBackend::new(IdleRuntime::default());
+        let redlock = set!(Redlock::builder(IdleRuntime::default()).node(node), builder).build().unwrap();
+        let LockRequest { manager, resources, ttl, options, .. } =
+            set!(redlock.lock("x", Duration::from_secs(1)), call);
+        let policy = AcquireParams::new(&manager.nodes, &resources, ttl, &options).unwrap().retry;
+        let words = [
+            policy.count.map(|count| format!("count={count}")),
+            policy.max_attempts.map(|max| format!("max={max}")),
+            policy.acquire_timeout.map(|timeout| format!("timeout={}", timeout.as_millis())),
+            match policy.delay {
+                Delay::Default => None,
+                Delay::Fixed { delay, jitter } => {
+                    Some(format!("{}+-{}", delay.as_millis(), jitter.as_millis()))
+                }
+                Delay::Custom(delays) => delays().next().map(|first| format!("custom={}", first.as_millis())),
+            },
+            policy.repeats_last.then(|| "repeats".to_owned()),
+        ];
+        words.into_iter().flatten().collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn retry_options_of_the_builder_and_the_call_resolve_by_precedence() {
+        for (builder, call, expected) in [
+            ("", "", "count=3"),
+            // The limits on the builder.
+            ("count=7", "", "count=7"),
+            ("forever", "", ""),
+            ("count=7 forever", "", ""),
+            ("forever count=7", "", "count=7"),
+            ("max=9", "", "count=8 max=9"),
+            ("max=9 count=7", "", "count=7 max=9"),
+            ("forever max=9", "", "max=9"),
+            ("timeout=50", "", "timeout=50"),
+            ("timeout=50 max=9", "", "max=9 timeout=50"),
+            ("count=7 timeout=50", "", "count=7 timeout=50"),
+            // The limits on the call.
+            ("", "count=0", "count=0"),
+            ("", "count=2 forever", "repeats"),
+            ("", "forever count=2", "count=2"),
+            ("", "max=1", "count=0 max=1"),
+            ("", "max=1 max=5", "count=4 max=5"),
+            ("", "max=5 count=2", "count=2 max=5"),
+            ("", "count=2 max=5", "count=2 max=5"),
+            ("", "forever max=5", "max=5 repeats"),
+            ("", "max=5 forever", "max=5 repeats"),
+            ("", "timeout=60", "timeout=60 repeats"),
+            ("", "timeout=60 max=5", "max=5 timeout=60 repeats"),
+            ("", "count=2 timeout=60", "count=2 timeout=60 repeats"),
+            // The limits on both.
+            ("count=7", "count=2", "count=2"),
+            ("count=7", "forever", "repeats"),
+            ("count=7", "max=5", "count=4 max=5"),
+            ("count=7", "timeout=60", "timeout=60 repeats"),
+            ("forever", "max=5", "count=4 max=5"),
+            ("max=9", "max=20", "count=19 max=20"),
+            ("max=9", "count=20", "count=20 max=9"),
+            ("max=9", "forever", "max=9 repeats"),
+            ("max=9", "timeout=60", "max=9 timeout=60 repeats"),
+            ("timeout=50", "count=0", "count=0 timeout=50"),
+            ("timeout=50", "max=5", "count=4 max=5 timeout=50"),
+            ("timeout=50", "forever", "timeout=50 repeats"),
+            ("timeout=50", "timeout=60", "timeout=60 repeats"),
+            // The delays.
+            ("delay=10", "", "count=3 10+-100"),
+            ("jitter=1", "", "count=3 200+-1"),
+            ("delay=10 jitter=1", "delay=20", "count=3 20+-1"),
+            ("delay=10 jitter=1", "jitter=2", "count=3 10+-2"),
+            ("delay=10 custom=30", "", "count=3 custom=30"),
+            ("delay=10 custom=30 jitter=1", "", "count=3 200+-1"),
+            ("jitter=1 custom=30", "delay=20", "count=3 20+-100"),
+            ("delay=10", "custom=40 jitter=2", "count=3 200+-2"),
+            ("custom=30", "delay=20 custom=40", "count=3 custom=40"),
+            ("custom=30 forever", "", "custom=30"),
+            ("custom=30 timeout=50", "", "timeout=50 custom=30"),
+            ("custom=30", "max=5", "count=4 max=5 custom=30"),
+            ("custom=30", "forever", "custom=30 repeats"),
+            ("custom=30", "timeout=60", "timeout=60 custom=30 repeats"),
+            ("custom=30", "forever custom=40", "custom=40"),
+            ("", "custom=40 timeout=60 delay=20", "timeout=60 20+-100"),
+        ] {
+            assert_eq!(resolved(builder, call), expected, "builder: {builder:?}, call: {call:?}");
+        }
+    }
+}
