@@ -10,7 +10,10 @@ use crate::{
     lock::hold::HoldLimits,
     resources::Resources,
     round::{claim::Claim, nodes::Nodes},
-    rules::{drift::Ttl, retry::RetryPolicy},
+    rules::{
+        drift::Ttl,
+        retry::{RetryOptions, RetryPolicy},
+    },
     validation_error::InvalidRequest,
 };
 
@@ -18,20 +21,15 @@ use crate::{
 /// memory, and because a call that finds its first choice held reads the state of all permits from the nodes.
 pub(crate) const MAX_PERMITS: u32 = 10_000;
 
-/// The options of one call, which have not been validated yet. They start with the lock manager's settings.
+/// The options of one call, which have not been validated yet. `fenced` and `note` start with the lock
+/// manager's settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
-    pub(crate) retry: RetryPolicy,
+    pub(crate) retry: RetryOptions,
     pub(crate) hold: HoldLimits,
     /// Whether the lock has a fencing token.
     pub(crate) fenced: bool,
     pub(crate) note: Option<Note>,
-    /// Whether the retry count was set on this call, rather than inherited from the lock manager.
-    pub(crate) sets_retry_count: bool,
-    /// Whether the acquire timeout was set on this call, rather than inherited from the lock manager.
-    pub(crate) sets_timeout: bool,
-    /// Whether custom retry delays were set on this call, rather than inherited from the lock manager.
-    pub(crate) sets_delays: bool,
     /// Whether the call acquires any one of its names (`lock_any`) instead of all of them.
     pub(crate) any: bool,
     /// The number of permits if the call comes from a semaphore, and 0 otherwise.
@@ -41,16 +39,6 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Combines the call's own retry options with those of the lock manager.
-    ///
-    /// An acquire timeout on the call replaces the manager's retry count. If the call sets a timeout or
-    /// retries forever, it may outlast the manager's custom delays, so it repeats the last of those delays.
-    fn retry(&self) -> RetryPolicy {
-        let count = self.retry.count.filter(|_| !self.sets_timeout || self.sets_retry_count);
-        let waits_longer = self.sets_timeout || self.sets_retry_count && count.is_none();
-        RetryPolicy { count, repeats_last: waits_longer && !self.sets_delays, ..self.retry.clone() }
-    }
-
     /// Rejects options that are out of range, that conflict with each other, or that a backend does not
     /// support.
     fn check(&self, nodes: &Nodes) -> Result<(), InvalidRequest> {
@@ -113,7 +101,7 @@ impl AcquireParams {
             fenced: options.fenced && !options.shared,
             shared: options.shared,
             note: options.note.clone(),
-            retry: options.retry(),
+            retry: options.retry.resolve(&nodes.settings().retry),
         })
     }
 

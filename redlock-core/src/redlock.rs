@@ -13,7 +13,7 @@ use crate::{
     redlock::{request::LockRequest, using::Using},
     resources::Resources,
     round::{claim::Claim, takeover::Takeover},
-    rules::{drift::MAX_TTL, fence::MAX_FENCE, retry::RetryPolicy},
+    rules::{drift::MAX_TTL, fence::MAX_FENCE},
     telemetry::{Call, CallKind, Outcome},
     validation_error::InvalidRequest,
 };
@@ -70,15 +70,13 @@ pub(crate) mod using;
 #[derive(Clone)]
 pub struct Redlock {
     manager: Arc<Manager>,
-    /// The default retry policy, which each request copies and may override.
-    retry: RetryPolicy,
     /// The default note, which each request copies and may override.
     note: Option<Note>,
 }
 
 impl Redlock {
-    pub(crate) fn new(manager: Manager, retry: RetryPolicy, note: Option<Note>) -> Self {
-        Self { manager: Arc::new(manager), retry, note }
+    pub(crate) fn new(manager: Manager, note: Option<Note>) -> Self {
+        Self { manager: Arc::new(manager), note }
     }
 
     /// Acquires an exclusive lock on `resources` for `ttl`, and retries if the lock is held.
@@ -145,7 +143,7 @@ impl Redlock {
     /// You can drop the future at any time. Any keys that the call has created are removed in the background.
     pub fn lock(&self, resources: impl Into<Resources>, ttl: Duration) -> LockRequest {
         let keys = self.keys(&resources.into());
-        LockRequest::new(self.manager.clone(), self.retry.clone(), self.note.clone(), keys, ttl)
+        LockRequest::new(self.manager.clone(), self.note.clone(), keys, ttl)
     }
 
     /// Turns resource names into keys by adding the key prefix. This is the only place that adds the prefix,

@@ -14,6 +14,7 @@ use crate::{
         admission::Admission,
         drift::{Drift, Ttl},
         fence::Fencing,
+        retry::RetryPolicy,
     },
     runtime::{BoxFuture, Runtime},
     validation_error::InvalidRequest,
@@ -30,6 +31,8 @@ pub(crate) struct Settings {
     /// The rules that decide whether a server's vote counts, such as the restart guard.
     pub(crate) admission: Admission,
     pub(crate) fencing: Fencing,
+    /// The retry policy from which each call inherits the options that it does not set.
+    pub(crate) retry: RetryPolicy,
     /// The prefix that turns a resource name into its key.
     pub(crate) key_prefix: Option<Arc<str>>,
     /// A counter of background work. Each request or release that runs in the background holds a clone, so
@@ -40,9 +43,9 @@ pub(crate) struct Settings {
 impl Settings {
     /// Returns the default settings for the given runtime and drift allowance.
     pub(crate) fn new(runtime: Arc<dyn Runtime>, drift: Drift) -> Self {
-        let (admission, fencing) = (Admission::default(), Fencing::default());
+        let (admission, fencing, retry) = (Admission::default(), Fencing::default(), RetryPolicy::default());
         let (node_timeout, key_prefix, background) = (None, None, Arc::default());
-        Self { runtime, drift, node_timeout, admission, fencing, key_prefix, background }
+        Self { runtime, drift, node_timeout, admission, fencing, retry, key_prefix, background }
     }
 
     pub(crate) fn now(&self) -> Instant {

@@ -22,7 +22,7 @@ use crate::{
         admission::Admission,
         drift::{Drift, Ttl},
         fence::Fencing,
-        retry::{Delay, RetryPolicy},
+        retry::{RetryOptions, RetryPolicy},
     },
     runtime::Runtime,
     settings::Settings,
@@ -59,10 +59,7 @@ pub struct RedlockBuilder {
     backends: Vec<Box<dyn LockBackend>>,
     drift_factor: f64,
     node_timeout: Option<Duration>,
-    retry: RetryPolicy,
-    /// Whether the user has set a retry count. If not, `acquire_timeout` or `max_attempts` replaces the
-    /// default count.
-    sets_retry_count: bool,
+    retry: RetryOptions,
     key_prefix: String,
     entropy: Option<Entropy>,
     fencing: Fencing,
@@ -99,8 +96,7 @@ impl RedlockBuilder {
             backends: Vec::new(),
             drift_factor: Drift::DEFAULT_FACTOR,
             node_timeout: None,
-            retry: RetryPolicy::default(),
-            sets_retry_count: false,
+            retry: RetryOptions::default(),
             key_prefix: String::new(),
             entropy: None,
             fencing: Fencing::default(),
@@ -220,8 +216,7 @@ impl RedlockBuilder {
     /// # }
     /// ```
     pub fn retry_count(mut self, count: u32) -> Self {
-        self.retry.count = Some(count);
-        self.sets_retry_count = true;
+        self.retry.count = Some(Some(count));
         self
     }
 
@@ -271,7 +266,7 @@ impl RedlockBuilder {
     /// # }
     /// ```
     pub fn retry_forever(mut self) -> Self {
-        self.retry.count = None;
+        self.retry.count = Some(None);
         self
     }
 
@@ -319,7 +314,7 @@ impl RedlockBuilder {
     /// servers can send release notifications. A notification ends the delay early, so the call still notices
     /// a release at once.
     pub fn retry_delay(mut self, delay: Duration) -> Self {
-        self.retry.delay.set_delay(delay);
+        self.retry.delay = Some(delay);
         self
     }
 
@@ -339,7 +334,7 @@ impl RedlockBuilder {
     /// # }
     /// ```
     pub fn retry_jitter(mut self, jitter: Duration) -> Self {
-        self.retry.delay.set_jitter(jitter);
+        self.retry.jitter = Some(jitter);
         self
     }
 
@@ -373,7 +368,7 @@ impl RedlockBuilder {
         I: IntoIterator<Item = Duration>,
         I::IntoIter: Send + 'static,
     {
-        self.retry.delay = Delay::Custom(Arc::new(move || Box::new(delays().into_iter())));
+        self.retry.set_custom_delays(move || Box::new(delays().into_iter()));
         self
     }
 
@@ -755,20 +750,11 @@ impl RedlockBuilder {
             Some(entropy) => entropy,
             None => Entropy::system().map_err(|reason| ConfigError::RandomSource { reason })?,
         };
-        let mut retry = self.retry;
-        // An acquire timeout or a limit on attempts replaces the default retry count, but not a count that
-        // the user has set.
-        if !self.sets_retry_count {
-            if retry.acquire_timeout.is_some() {
-                retry.count = None;
-            } else if let Some(attempts) = retry.max_attempts {
-                retry.count = retry.count.and(Some(attempts - 1));
-            }
-        }
+        let retry = self.retry.resolve(&RetryPolicy::default());
         let Self { runtime, node_timeout, admission, fencing, key_prefix, .. } = self;
         let key_prefix = (!key_prefix.is_empty()).then(|| key_prefix.into());
         let settings =
-            Settings { node_timeout, admission, fencing, key_prefix, ..Settings::new(runtime, drift) };
+            Settings { node_timeout, admission, fencing, retry, key_prefix, ..Settings::new(runtime, drift) };
         let nodes = Nodes::new(settings, self.backends, entropy, self.label.as_deref());
         if fencing.always
             && let Err(InvalidRequest::FencingUnsupported { node }) = nodes.check_fencing()
@@ -781,7 +767,7 @@ impl RedlockBuilder {
             return Err(ConfigError::NotesUnsupported { node });
         }
         nodes.telemetry().manager_built();
-        Ok(Redlock::new(Manager::new(nodes), retry, self.note))
+        Ok(Redlock::new(Manager::new(nodes), self.note))
     }
 }
 
@@ -792,7 +778,7 @@ impl fmt::Debug for RedlockBuilder {
             .field("backends", &self.backends)
             .field("drift_factor", &self.drift_factor)
             .field("node_timeout", &self.node_timeout)
-            .field("retry", &self.retry)
+            .field("retry", &self.retry.resolve(&RetryPolicy::default()))
             .field("key_prefix", &self.key_prefix)
             .field("admission", &self.admission)
             .field("fencing", &self.fencing)

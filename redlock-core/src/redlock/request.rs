@@ -15,7 +15,7 @@ use crate::{
     manager::Manager,
     redlock::{acquire::acquire, lock_any::acquire_any},
     resources::Resources,
-    rules::retry::{Delay, RetryPolicy},
+    rules::retry::RetryOptions,
     runtime::box_cold,
     telemetry::{Call, CallKind, Outcome},
 };
@@ -94,8 +94,7 @@ impl<R> LockRequest<R> {
     /// # }
     /// ```
     pub fn retry_count(mut self, count: u32) -> Self {
-        self.options.retry.count = Some(count);
-        self.options.sets_retry_count = true;
+        self.options.retry.count = Some(Some(count));
         self
     }
 
@@ -122,9 +121,6 @@ impl<R> LockRequest<R> {
     /// ```
     pub fn max_attempts(mut self, attempts: u32) -> Self {
         self.options.retry.max_attempts = Some(attempts);
-        if !self.options.sets_retry_count {
-            self.options.retry.count = Some(attempts.saturating_sub(1));
-        }
         self
     }
 
@@ -150,8 +146,7 @@ impl<R> LockRequest<R> {
     /// If the lock manager has [custom delays](crate::RedlockBuilder::retry_delays) and the call uses them
     /// up, the call repeats the last delay.
     pub fn retry_forever(mut self) -> Self {
-        self.options.retry.count = None;
-        self.options.sets_retry_count = true;
+        self.options.retry.count = Some(None);
         self
     }
 
@@ -171,7 +166,7 @@ impl<R> LockRequest<R> {
     /// # }
     /// ```
     pub fn retry_delay(mut self, delay: Duration) -> Self {
-        self.options.retry.delay.set_delay(delay);
+        self.options.retry.delay = Some(delay);
         self
     }
 
@@ -195,7 +190,7 @@ impl<R> LockRequest<R> {
     /// # }
     /// ```
     pub fn retry_jitter(mut self, jitter: Duration) -> Self {
-        self.options.retry.delay.set_jitter(jitter);
+        self.options.retry.jitter = Some(jitter);
         self
     }
 
@@ -224,8 +219,7 @@ impl<R> LockRequest<R> {
         I: IntoIterator<Item = Duration>,
         I::IntoIter: Send + 'static,
     {
-        self.options.retry.delay = Delay::Custom(Arc::new(move || Box::new(delays().into_iter())));
-        self.options.sets_delays = true;
+        self.options.retry.set_custom_delays(move || Box::new(delays().into_iter()));
         self
     }
 
@@ -258,7 +252,6 @@ impl<R> LockRequest<R> {
     /// the last delay.
     pub fn acquire_timeout(mut self, timeout: Duration) -> Self {
         self.options.retry.acquire_timeout = Some(timeout);
-        self.options.sets_timeout = true;
         self
     }
 
@@ -470,7 +463,6 @@ impl<R> LockRequest<R> {
 impl LockRequest {
     pub(crate) fn new(
         manager: Arc<Manager>,
-        retry: RetryPolicy,
         note: Option<Note>,
         resources: Resources,
         ttl: Duration,
@@ -478,13 +470,10 @@ impl LockRequest {
         let fenced = manager.nodes.always_fences();
         let hold = HoldLimits::default();
         let options = Options {
-            retry,
+            retry: RetryOptions::default(),
             hold,
             fenced,
             note,
-            sets_retry_count: false,
-            sets_timeout: false,
-            sets_delays: false,
             any: false,
             permits: 0,
             shared: false,
@@ -540,7 +529,7 @@ impl IntoFuture for LockRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MemoryBackend, Redlock, runtime::tests::IdleRuntime};
+    use crate::{MemoryBackend, Redlock, rules::retry::Delay, runtime::tests::IdleRuntime};
 
     /// Calls the setters that `$words` lists on a builder or a request, in order. Times are in milliseconds.
     macro_rules! set {

@@ -1,11 +1,60 @@
-//! Decides how often a call retries and how long it waits between attempts. A [`RetryPolicy`] holds the
-//! options that the user has set. Each call creates its own [`Delays`] from the policy, which produces one
-//! delay at a time, adds jitter, and counts the retries that remain.
+//! Decides how often a call retries and how long it waits between attempts. [`RetryOptions`] holds what the
+//! user has set on the builder or on a call, and resolves it into a [`RetryPolicy`]. Each call creates its
+//! own [`Delays`] from the policy, which produces one delay at a time, adds jitter, and counts the retries
+//! that remain.
 
 use std::{fmt, sync::Arc, time::Duration};
 
-/// The options for retrying failed attempts. The default is 3 retries, each after a random delay of 100 to
-/// 300 ms.
+/// The retry options that the user has set on the builder or on one call. `None` means not set.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RetryOptions {
+    /// The retry count, which is `Some(None)` after `retry_forever`.
+    pub(crate) count: Option<Option<u32>>,
+    pub(crate) max_attempts: Option<u32>,
+    pub(crate) acquire_timeout: Option<Duration>,
+    pub(crate) delay: Option<Duration>,
+    pub(crate) jitter: Option<Duration>,
+    /// The custom delays. They apply only if no `delay` or `jitter` was set after them.
+    custom: Option<Delay>,
+}
+
+impl RetryOptions {
+    /// Sets custom delays, which replace any delay and jitter that were set earlier.
+    pub(crate) fn set_custom_delays(&mut self, delays: impl Fn() -> BoxedDelays + Send + Sync + 'static) {
+        (self.custom, self.delay, self.jitter) = (Some(Delay::Custom(Arc::new(delays))), None, None);
+    }
+
+    /// Returns the policy that results from these options. The builder's options inherit from the default
+    /// policy, and a call's options inherit from the lock manager's policy.
+    pub(crate) fn resolve(&self, inherited: &RetryPolicy) -> RetryPolicy {
+        // A timeout or a limit on attempts replaces an inherited retry count, but not a count set beside it.
+        let count = match (self.count, self.acquire_timeout, self.max_attempts) {
+            (Some(count), _, _) => count,
+            (None, Some(_), _) => None,
+            (None, None, Some(attempts)) => Some(attempts.saturating_sub(1)),
+            (None, None, None) => inherited.count,
+        };
+        let base = self.custom.as_ref().unwrap_or(&inherited.delay);
+        let delay = if self.delay.is_some() || self.jitter.is_some() {
+            let (delay, jitter) = base.fixed();
+            Delay::Fixed { delay: self.delay.unwrap_or(delay), jitter: self.jitter.unwrap_or(jitter) }
+        } else {
+            base.clone()
+        };
+        // A call that sets a timeout or retries forever may outlast the custom delays that it has inherited.
+        let waits_longer = self.acquire_timeout.is_some() || self.count == Some(None);
+        RetryPolicy {
+            count,
+            max_attempts: self.max_attempts.or(inherited.max_attempts),
+            delay,
+            repeats_last: waits_longer && self.custom.is_none(),
+            acquire_timeout: self.acquire_timeout.or(inherited.acquire_timeout),
+        }
+    }
+}
+
+/// The resolved options for retrying failed attempts. The default is 3 retries, each after a random delay of
+/// 100 to 300 ms.
 #[derive(Clone, Debug)]
 pub(crate) struct RetryPolicy {
     /// The number of retry delays that a call may wait through. `None` means no limit.
@@ -60,14 +109,6 @@ pub(crate) enum Delay {
 type BoxedDelays = Box<dyn Iterator<Item = Duration> + Send>;
 
 impl Delay {
-    pub(crate) fn set_delay(&mut self, delay: Duration) {
-        *self = Self::Fixed { delay, jitter: self.fixed().1 };
-    }
-
-    pub(crate) fn set_jitter(&mut self, jitter: Duration) {
-        *self = Self::Fixed { delay: self.fixed().0, jitter };
-    }
-
     /// Returns the delay and the jitter that the user has set, or the defaults if this is not a `Fixed`
     /// delay.
     fn fixed(&self) -> (Duration, Duration) {
@@ -164,9 +205,6 @@ mod tests {
         let ms = Duration::from_millis;
         let fixed = |delay, jitter| Delay::Fixed { delay, jitter };
         let custom = Delay::Custom(Arc::new(move || Box::new([ms(50), ms(70)].into_iter())));
-        let [mut delay_set, mut jitter_set] = [custom.clone(), custom.clone()];
-        delay_set.set_delay(ms(150));
-        jitter_set.set_jitter(ms(5));
         let (max_millis, max_jitter_millis) = (Duration::MAX.as_millis(), MAX_JITTER.as_millis());
         for (count, delay, repeats_last, shortest, longest) in [
             (RetryPolicy::default().count, Delay::Default, false, &[100; 3][..], &[300; 3][..]),
@@ -178,8 +216,8 @@ mod tests {
                 &[100, 200, 400, 800, 1_600, 1_600],
                 &[300, 600, 1_200, 2_400, 4_800, 4_800],
             ),
-            (None, delay_set, false, &[50; 6], &[250; 6]),
-            (Some(1), jitter_set, false, &[195], &[205]),
+            (None, fixed(ms(150), DEFAULT_JITTER), false, &[50; 6], &[250; 6]),
+            (Some(1), fixed(DEFAULT_DELAY, ms(5)), false, &[195], &[205]),
             (Some(1), fixed(ms(0), ms(0)), false, &[1], &[1]),
             (Some(1), fixed(ms(200), Duration::MAX), false, &[1], &[200 + max_jitter_millis]),
             (Some(1), fixed(Duration::MAX, ms(100)), false, &[max_millis - 100], &[max_millis - 100]),
