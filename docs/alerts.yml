@@ -9,7 +9,12 @@ groups:
         annotations:
           summary: Instance {{ $labels.instance }} lost a lock ({{ $labels.reason }})
       - alert: RedlockNoQuorum
-        expr: sum by (job, manager) (increase(redlock_locks_total{outcome="no_quorum"}[5m])) > 0
+        # A call also ends with no_quorum after split votes on healthy servers, but its attempts then count as refused.
+        expr: >
+          sum by (job, manager) (
+            increase(redlock_locks_total{outcome="no_quorum"}[5m])
+            and increase(redlock_rounds_total{outcome="no_quorum"}[5m]) > 0
+          ) > 0
         for: 2m
         labels: { severity: critical }
         annotations:

@@ -117,6 +117,13 @@ impl Telemetry {
         let outcome = match failure {
             None => "won",
             Some(FailureReason::Refused) => "refused",
+            // Refusals can end an attempt before a quorum has replied, for example two refusals of four
+            // nodes. That is not an outage.
+            Some(FailureReason::NoQuorum)
+                if verb == Verb::Acquire && votes.no_quorum_holds() && votes.missing() > 0 =>
+            {
+                "refused"
+            }
             Some(FailureReason::NoQuorum) => "no_quorum",
             Some(FailureReason::Rejected) => "rejected",
         };

@@ -29,6 +29,8 @@ tests:
     input_series:
       - series: redlock_locks_total{job="app", instance="a", outcome="no_quorum"}
         values: 0x5 1+1x5 6x30
+      - series: redlock_rounds_total{job="app", instance="a", outcome="no_quorum"}
+        values: 0x5 4+4x5 24x30
       - series: redlock_locks_total{job="app", instance="a", outcome="granted"}
         values: 0+60x5 300x5 300+60x30
       - series: redlock_locks_total{job="well", instance="c", outcome="no_quorum"}
@@ -41,6 +43,40 @@ tests:
           - exp_labels: { severity: critical, job: app }
             exp_annotations: { summary: app cannot acquire locks because too few servers are available }
       - { eval_time: 17m, alertname: RedlockNoQuorum, exp_alerts: [] }
+
+  - name: split votes on healthy servers are not an outage
+    interval: 1m
+    input_series:
+      - series: redlock_locks_total{job="app", instance="a", outcome="no_quorum"}
+        values: 0x5 1+1x30
+      - series: redlock_rounds_total{job="app", instance="a", outcome="refused"}
+        values: 0x5 9+9x30
+      - series: redlock_rounds_total{job="app", instance="a", outcome="no_quorum"}
+        values: 0x36
+      # Some attempts of instance b find no quorum, but its calls succeed when they retry.
+      - series: redlock_locks_total{job="app", instance="b", outcome="no_quorum"}
+        values: 0x36
+      - series: redlock_rounds_total{job="app", instance="b", outcome="no_quorum"}
+        values: 0+1x36
+    alert_rule_test:
+      - { eval_time: 8m, alertname: RedlockNoQuorum, exp_alerts: [] }
+      - { eval_time: 30m, alertname: RedlockNoQuorum, exp_alerts: [] }
+
+  - name: the restart guard keeps a majority from voting, although every server is healthy
+    interval: 1m
+    input_series:
+      - series: redlock_locks_total{job="app", instance="a", manager="reports", outcome="no_quorum"}
+        values: 0x5 1x30
+      - series: redlock_rounds_total{job="app", instance="a", manager="reports", outcome="no_quorum"}
+        values: 0x5 1x30
+      - series: redlock_node_healthy{job="app", instance="a", manager="reports", node="n0"}
+        values: 1x35
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: RedlockNoQuorum
+        exp_alerts:
+          - exp_labels: { severity: critical, job: app, manager: reports }
+            exp_annotations: { summary: app cannot acquire locks because too few servers are available }
 
   - name: one node of three rejects one request
     interval: 1m

@@ -3,6 +3,7 @@
 //! `with_recorded_metrics` returns the final value of each metric, with a histogram reduced to the sum of its
 //! samples in milliseconds.
 
+use redlock_core::MemoryBackend;
 use redlock_tests::harness::{Harness, ms, s};
 
 use crate::{
@@ -126,4 +127,35 @@ fn gauge_of_pending_releases_returns_to_zero_when_their_retries_end() {
     assert_eq!(pending(1, true), [1, 1, 1]);
     assert_eq!(pending(12, true), [0, 0, 0], "retries should end when the keys expire");
     assert_eq!(pending(1, false), [0, 0, 0], "retries should end when the runtime is dropped");
+}
+
+/// The alert `RedlockNoQuorum` relies on this to tell an outage from a split vote.
+#[test]
+fn attempts_count_as_no_quorum_only_if_too_few_nodes_can_vote() {
+    let has_no_quorum = |nodes: usize, prepare: fn(usize, &MemoryBackend)| {
+        let harness = Harness::new(nodes);
+        let ((), metrics) = with_recorded_metrics(|| {
+            harness.run(async {
+                for (position, node) in harness.nodes.iter().enumerate() {
+                    node.delay_replies(ms(1 + position as u64));
+                    prepare(position, node);
+                }
+                let redlock = harness.builder().max_ttl(s(10)).build().unwrap();
+                redlock.lock("x", s(10)).max_attempts(2).await.unwrap_err();
+            });
+        });
+        metrics["redlock_rounds_total{outcome=no_quorum}"] > 0
+    };
+    for nodes in 2..=5 {
+        assert!(
+            !has_no_quorum(nodes, |at, node| node.set("x", at.to_string(), s(60))),
+            "{nodes}: split vote"
+        );
+        assert!(has_no_quorum(nodes, |_, node| node.restart_empty()), "{nodes}: restart guard");
+        assert!(has_no_quorum(nodes, |_, node| node.shut_down()), "{nodes}: down");
+        let one_refuses = |at, node: &MemoryBackend| {
+            if at == 0 { node.set("x", "holder", s(60)) } else { node.stop() }
+        };
+        assert!(has_no_quorum(nodes, one_refuses), "{nodes}: one node refuses, and the others hang");
+    }
 }
