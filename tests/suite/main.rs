@@ -101,6 +101,7 @@ mod in_memory {
     pub(crate) mod fencing;
     mod fifo_recipe;
     mod handover;
+    mod inspecting;
     mod keep_alive;
     mod key_prefix;
     mod lease_end;

@@ -3,7 +3,7 @@
 //! The client reads the keys on every node without changing them. Nodes can disagree, so it reports a holder
 //! only if that holder has, or may have, the key on a majority of the nodes.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     backend::{BackendError, BackendErrorKind, inspect::KeyState},
@@ -12,6 +12,7 @@ use crate::{
     resources::Resources,
     round::inspection::Inspection,
     rules::quorum::{FailureReason, Vote, quorum},
+    runtime::within,
 };
 
 impl Redlock {
@@ -43,6 +44,9 @@ impl Redlock {
     /// not reply are assumed to store that lock token too. For example, if one of three servers stores a lock
     /// token, one has no key and one does not reply, the lock is reported as held.
     ///
+    /// Once a majority has replied, the call waits for the other servers only if they could change the result
+    /// and are not known to be unresponsive. It gives them as long as the majority took, plus 250 ms.
+    ///
     /// # Errors
     ///
     /// * [`Error::NoQuorum`] if too few servers replied.
@@ -69,7 +73,21 @@ impl Redlock {
             };
             (0..names.iter().len()).map(state_of).collect::<Vec<_>>()
         };
-        while let Some((node, answer)) = inspection.next().await {
+        let (start, mut deadline) = (nodes.now(), None);
+        loop {
+            let reply = if answers.len() < quorum {
+                inspection.next().await
+            } else if unanswered.iter().all(|node| nodes.get(*node).is_unresponsive()) {
+                None
+            } else {
+                // Inspections do not update a node's health, so a hung node may not be known as unresponsive.
+                let now = nodes.now();
+                let deadline = *deadline.get_or_insert(now + (now - start) + STRAGGLER_GRACE);
+                within(&**nodes.runtime(), deadline.saturating_duration_since(now), inspection.next())
+                    .await
+                    .flatten()
+            };
+            let Some((node, answer)) = reply else { break };
             match answer {
                 // The Redis user may lack permission to read notes, so repeat the request without them.
                 Err(error) if error.kind() == BackendErrorKind::Rejected && asked_for_notes.remove(&node) => {
@@ -126,10 +144,12 @@ fn majority_state<'s>(
     }
 }
 
+/// The extra time for the nodes that are slower than the majority. It allows for a round trip to another
+/// continent.
+const STRAGGLER_GRACE: Duration = Duration::from_millis(250);
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     /// Each character is one node's reply: a letter names the holder, and `-` means that the key is free. The
