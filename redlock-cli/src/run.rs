@@ -61,7 +61,8 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
             supervisor.run(lock, &mut signals).await
         }
         Err(NotAcquired::Failed(error @ Error::Contended(_))) => {
-            if !arguments.quiet {
+            // A key without an expiry blocks every run, so `--quiet` must not hide it.
+            if !arguments.quiet || error.report().is_some_and(|report| report.non_expiring_key().is_some()) {
                 output.print(error);
             }
             Ok(Exit::Code(arguments.conflict_exit_code))

@@ -273,6 +273,25 @@ impl RoundReport {
     pub fn holder_note(&self) -> Option<&str> {
         self.holder.as_ref().map(|holder| &*holder.note)
     }
+
+    /// Returns the key that blocks the lock forever because it has no expiry, if the call found such a key.
+    ///
+    /// A refused call looks for such a key only if it has retried, or has a [note](crate::LockRequest::note)
+    /// or a [`min_hold`](crate::LockRequest::min_hold).
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # fn example(report: redlock_core::RoundReport) {
+    /// if let Some(key) = report.non_expiring_key() {
+    ///     eprintln!("the job cannot run until {key} is deleted");
+    /// }
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn non_expiring_key(&self) -> Option<&str> {
+        self.resources.iter().nth(self.refusal.non_expiring_key?)
+    }
 }
 
 impl fmt::Display for RoundReport {
@@ -436,11 +455,10 @@ struct KeyDetails<'a>(&'a RoundReport);
 
 impl fmt::Display for KeyDetails<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let RoundReport { resources, holder, refusal: Refusal { non_expiring_key, .. }, .. } = self.0;
-        if let Some(holder) = holder {
+        if let Some(holder) = &self.0.holder {
             write!(f, ", {holder}")?;
         }
-        match non_expiring_key.and_then(|position| resources.as_slice().get(position)) {
+        match self.0.non_expiring_key() {
             Some(key) => write!(
                 f,
                 "; key {:?} has no expiry, so it is probably not a lock; use a different name or a \

@@ -105,6 +105,12 @@ impl Telemetry {
         });
     }
 
+    /// Warns that a call was refused by `key`, which has no expiry.
+    pub(crate) fn key_never_expires(&self, key: &str) {
+        #[cfg(feature = "tracing")]
+        events::key_never_expires(self.label.as_deref(), key);
+    }
+
     /// Reports the result of a round, which is one request sent to all nodes. `failure` is the reason why the
     /// round failed, or `None` if it succeeded.
     pub(crate) fn round_decided(

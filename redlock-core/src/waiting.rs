@@ -410,11 +410,12 @@ impl<'a> Waiting<'a> {
 
     /// Rolls back the call's last attempt, and finds out who holds the lock for the error message.
     ///
-    /// Reading the holder costs another request, so it is done only if the call has retried or has a note.
+    /// Reading the holder costs another request, so it is done only if the call has retried, has a note or
+    /// has a `min_hold`. A periodic job must find out if a key without an expiry blocks all of its runs.
     async fn explain_refusal(&mut self, rollback: Rollback, failed: &FailedRound) -> Refusal {
         let (nodes, params) = (self.nodes, self.params);
-        let should_inspect =
-            failed.reason == FailureReason::Refused && (params.note.is_some() || self.attempts.made > 1);
+        let wants_details = params.note.is_some() || params.hold.min.is_some() || self.attempts.made > 1;
+        let should_inspect = failed.reason == FailureReason::Refused && wants_details;
         let timeout = nodes.timeout(params.ttl).min(self.attempts.time_left(nodes.now()));
         let replies = if should_inspect { &failed.replies[..] } else { &[] };
         let why = why_refused(nodes, &params.resources, replies, params.note.is_some(), timeout);

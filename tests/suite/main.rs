@@ -143,5 +143,6 @@ mod telemetry {
     mod gauges;
     mod limits;
     mod metrics;
+    mod no_expiry;
     mod scrapes;
 }

@@ -309,6 +309,10 @@ impl<R> LockRequest<R> {
     /// # }
     /// ```
     ///
+    /// A key that has the lock's name and no expiry would block every run. A refused call therefore reads the
+    /// key, which costs one more round trip. If the key never expires, [`Error::Contended`] says so, and the
+    /// `tracing` feature logs a warning.
+    ///
     /// # How long the keys remain
     ///
     /// The time counts from the start of the attempt that acquired the lock. If you unlock or drop the lock
@@ -494,11 +498,19 @@ impl LockRequest {
         let call = Call::begin(nodes.telemetry(), CallKind::Lock, &**nodes.runtime(), resources, None);
         let acquire = || async {
             let params = AcquireParams::new(nodes, resources, *ttl, options)?;
-            if options.any && resources.iter().len() > 1 {
+            let result = if options.any && resources.iter().len() > 1 {
                 box_cold(acquire_any(manager, &params)).await
             } else {
                 acquire(manager, &params).await
+            };
+            // A periodic job ignores `Contended`, so only the log can show that the job will never run.
+            if let Err(Error::Contended(report)) = &result
+                && options.hold.min.is_some()
+                && let Some(key) = report.non_expiring_key()
+            {
+                nodes.telemetry().key_never_expires(key);
             }
+            result
         };
         call.instrument(acquire, |lock| {
             let (attempts, token, fence) = (lock.attempts(), lock.token(), lock.fence());

@@ -157,6 +157,12 @@ pub(super) fn lost(manager: Option<&str>, resources: &Resources, token: &Token, 
     debug!(target: "redlock", names = %resources, holder, "what was lost");
 }
 
+/// Warns that a key without an expiry blocks a lock. Its name follows in a separate event at the debug level.
+pub(super) fn key_never_expires(manager: Option<&str>, key: &str) {
+    warn!(target: "redlock", manager, "key never expires");
+    debug!(target: "redlock", name = %Resources::from(key), "what never expires");
+}
+
 pub(super) fn lock_dropped(token: &Token) {
     debug!(target: "redlock", holder = token.prefix(), "lock dropped: releasing it in the background");
 }

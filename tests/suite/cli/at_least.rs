@@ -144,3 +144,13 @@ fn durations_above_max_ttl_are_usage_errors() {
     assert_eq!(stderr, "redlock: invalid request: a TTL of 20s is too long: the maximum is 10s\n");
     assert!(everywhere(&servers, "x", None));
 }
+
+#[test]
+fn key_without_expiry_is_reported_even_with_quiet() {
+    let (servers, shared) = (Server::start_some(3), tempfile::TempDir::new().unwrap());
+    servers.iter().for_each(|server| server.command::<()>(&["SET", "x", "1"]));
+    let line = CommandLine::new(&servers, "run --no-wait --quiet --conflict-exit-code 0 --at-least 10m x");
+    let run = line.script(&job(&shared, 1)).finish();
+    assert_eq!((run.code, count_runs(&shared)), (0, 0));
+    assert!(run.err.contains("key \"x\" has no expiry"), "{run:?}");
+}
