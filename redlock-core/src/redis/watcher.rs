@@ -325,12 +325,18 @@ impl Driver {
         let reports = Reports { watcher: Arc::downgrade(&self.watcher), connection: self.connection_id };
         let connection = self.with_reply_timeout((self.watcher.connect)(reports)).await??;
         self.watcher.state().reconnect.connected();
+        // The timer outlives each step, because a busy key would otherwise keep postponing the next poll.
+        let mut poll_timer = None;
         loop {
-            let names = match self.next_step().await {
+            let names = match self.next_step(&mut poll_timer).await {
                 Step::Read(names) => names,
                 Step::Lost => return Err(connection_lost_error()),
                 Step::Idle => return Ok(()),
             };
+            if names.len() == MAX_READS_PER_BATCH {
+                // More keys may be unread. A poll would start again with the first keys, and starve the rest.
+                poll_timer = None;
+            }
             let reads = names.iter().map(|name| connection.is_free(name.clone()));
             let replies = self.with_reply_timeout(join_all(reads)).await?;
             self.watcher.state().reconnect.answered(self.runtime.now());
@@ -355,9 +361,11 @@ impl Driver {
     }
 
     /// Waits until there are keys to read, the connection is lost, or the idle timeout expires.
-    async fn next_step(&self) -> Step {
-        let (mut idle_timer, mut poll_timer) =
-            (None, self.watcher.poll_interval.map(|interval| self.runtime.sleep(interval)));
+    async fn next_step(&self, poll_timer: &mut Option<BoxFuture<()>>) -> Step {
+        let mut idle_timer = None;
+        if poll_timer.is_none() {
+            *poll_timer = self.watcher.poll_interval.map(|interval| self.runtime.sleep(interval));
+        }
         poll_fn(|cx| {
             let mut state = self.watcher.state();
             state.driver_waker = Some(cx.waker().clone());
@@ -365,10 +373,10 @@ impl Driver {
                 return Poll::Ready(Step::Lost);
             }
             if !state.keys.is_empty()
-                && let Some(timer) = &mut poll_timer
+                && let Some(timer) = poll_timer
                 && timer.as_mut().poll(cx).is_ready()
             {
-                poll_timer = None;
+                *poll_timer = None;
                 state.keys.invalidate_all();
             }
             let names = state.keys.take_unread(MAX_READS_PER_BATCH);

@@ -31,7 +31,7 @@ struct Server {
 }
 
 /// A connection to the mock server. Reading the key `forbidden` or `loading` fails with `NOPERM` or
-/// `LOADING`.
+/// `LOADING`. Reading a key whose name starts with `slow` takes 600 ms.
 struct Connection(Arc<Server>);
 
 impl TrackedConnection for Connection {
@@ -46,6 +46,12 @@ impl TrackedConnection for Connection {
             name => Ok(!self.0.held.lock().unwrap().contains(name)),
         };
         self.0.tracked.lock().unwrap().insert(name.to_string());
+        if name.starts_with("slow") {
+            return Box::pin(async {
+                sleep(600).await;
+                answer
+            });
+        }
         Box::pin(ready(answer))
     }
 }
@@ -265,6 +271,32 @@ async fn flush_notification_or_polling_detects_deleted_keys() {
         assert_eq!(watches, (Ok(()), Ok(()), if poll_interval.is_none() { 1 } else { 3 }));
         assert_eq!(other, Ok(()));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_key_does_not_stop_the_polling_of_other_keys() {
+    let server = Server::holding(&["busy", "flushed"]);
+    let (watcher, start) = (server.watcher(Some(Duration::from_secs(1))), tokio::time::Instant::now());
+    let changes = async {
+        loop {
+            sleep(300).await;
+            server.held.lock().unwrap().remove("flushed");
+            server.change("busy");
+        }
+    };
+    tokio::select! {
+        watched = watch(&watcher, "flushed") => assert_eq!((watched, start.elapsed().as_secs()), (Ok(()), 1)),
+        _ = async { tokio::join!(watch(&watcher, "busy"), changes) } => unreachable!(),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn polling_reaches_the_last_key_even_if_reading_all_keys_outlasts_the_interval() {
+    let names: Vec<_> = (0..4 * MAX_READS_PER_BATCH).map(|number| format!("slow:{number}")).collect();
+    let server = Server::holding(&names.iter().map(String::as_str).collect::<Vec<_>>());
+    let (watcher, names) = (server.watcher(Some(Duration::from_secs(1))), names.join(" "));
+    let (_, last) = tokio::join!(watch(&watcher, &names), watch(&watcher, "the-last"));
+    assert_eq!(last, Ok(()));
 }
 
 /// A runtime that shuts down drops the driver task. All watches must then fail, including those of other
