@@ -208,7 +208,10 @@ impl KnownServer {
     /// This is needed, for example, when the server denies a command that its probe reported as available,
     /// because the connection may lead through a proxy to several different servers.
     pub(super) fn fall_back_to_full_scripts(&self) {
-        if let Some(answer) = &mut self.known().answer {
+        let mut known = self.known();
+        // The server may have flushed its scripts, and the next probe's answer allows `EVALSHA` again.
+        known.scripts.clear();
+        if let Some(answer) = &mut known.answer {
             (answer.has_set, answer.takes_hashes) = (false, false);
         }
     }

@@ -349,3 +349,20 @@ fn failed_query_for_server_details_does_not_erase_an_earlier_answer() {
         assert!(server.uptime(now()).is_ok(), "{kind}");
     }
 }
+
+/// With the restart guard, a probe can accompany the request that finds the script cache flushed. The probe's
+/// answer allows `EVALSHA` again, just before the request is resent.
+#[test]
+fn probe_after_a_script_flush_does_not_bring_back_the_flushed_scripts() {
+    let server = KnownServer::default();
+    let probe =
+        || server.known().record_probe(Ok(Some(ServerAnswer { takes_hashes: true, ..answer_with_id(ID) })));
+    probe();
+    server.record_script("hash");
+    assert!(server.has_script("hash"));
+    server.fall_back_to_full_scripts();
+    probe();
+    assert!(!server.has_script("hash"));
+    server.record_script("hash");
+    assert!(server.has_script("hash"), "a script that has run again is cached again");
+}
