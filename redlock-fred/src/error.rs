@@ -5,6 +5,8 @@
 //! tells them apart, passes the replies to the core for classification, and classifies fred's own errors
 //! itself.
 
+use std::io;
+
 use fred::error::{Error, ErrorKind};
 use redlock_core::{BackendError, BackendErrorKind, redis as server};
 
@@ -19,7 +21,7 @@ pub(crate) fn classify(error: Error) -> BackendError {
     }
     if let Some(remedy) = server::certificate_remedy(error.details()) {
         return BackendError::new(BackendErrorKind::Rejected, format!("TLS failed ({remedy})"))
-            .with_source(error);
+            .with_source(readable(error));
     }
     let (kind, message) = match error.kind() {
         ErrorKind::Config | ErrorKind::Url | ErrorKind::InvalidArgument => {
@@ -46,7 +48,34 @@ pub(crate) fn classify(error: Error) -> BackendError {
         // Assume the worst for any other error: the server may have executed the request.
         _ => (BackendErrorKind::Indeterminate, "connection failed"),
     };
-    BackendError::new(kind, message).with_source(error)
+    BackendError::new(kind, message).with_source(readable(error))
+}
+
+/// Replaces the details of an I/O error, which fred stores as `Debug` text, with the error's usual message.
+fn readable(error: Error) -> Error {
+    match io_message(error.details()) {
+        Some(message) if *error.kind() == ErrorKind::IO => Error::new(ErrorKind::IO, message),
+        _ => error,
+    }
+}
+
+/// Returns the message of the `io::Error` whose `Debug` text is `debug`, or `None` for any other text.
+fn io_message(debug: &str) -> Option<String> {
+    if let Some(fields) = debug.strip_prefix("Os { code: ") {
+        return Some(io::Error::from_raw_os_error(fields.split_once(',')?.0.parse().ok()?).to_string());
+    }
+    if let Some(kind) = debug.strip_prefix("Kind(") {
+        let words = kind.strip_suffix(')')?.chars().flat_map(|letter| {
+            letter.is_ascii_uppercase().then_some(' ').into_iter().chain([letter.to_ascii_lowercase()])
+        });
+        return Some(words.skip(1).collect());
+    }
+    let fields = debug.strip_prefix("Custom { kind: ").or_else(|| debug.strip_prefix("Error { kind: "))?;
+    let cause = fields.split_once(": ")?.1.strip_suffix(" }")?;
+    Some(match cause.strip_prefix('"').and_then(|quoted| quoted.strip_suffix('"')) {
+        Some(text) => text.replace("\\\"", "\""),
+        None => io_message(cause).unwrap_or_else(|| cause.to_owned()),
+    })
 }
 
 /// Converts an error that occurred during connection setup, before any lock request was sent.
@@ -104,8 +133,6 @@ const CLUSTER_DOWN: &str = "CLUSTERDOWN";
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use super::*;
 
     /// Classifies `line` as an error reply from a server. It uses the kind `Unknown`, which fred gives to
@@ -184,6 +211,23 @@ mod tests {
         ] {
             let error = classify(Error::new(kind.clone(), "Too many failed write attempts."));
             assert_eq!(error.kind(), BackendErrorKind::Indeterminate, "{kind:?}");
+        }
+    }
+
+    #[test]
+    fn io_errors_are_printed_as_plain_text() {
+        for cause in [
+            io::Error::from_raw_os_error(111),
+            io::Error::other("failed to lookup address information: Name or service not known"),
+            io::Error::new(io::ErrorKind::TimedOut, "no reply from \"a\", kind: b"),
+            io::Error::new(io::ErrorKind::InvalidData, io::Error::from_raw_os_error(104)),
+            io::Read::read_exact(&mut io::empty(), &mut [0]).unwrap_err(),
+            io::ErrorKind::ConnectionReset.into(),
+        ] {
+            let expected = cause.to_string();
+            let error = classify(cause.into());
+            let source = std::error::Error::source(&error).unwrap().downcast_ref::<Error>().unwrap();
+            assert_eq!((source.kind(), source.details()), (&ErrorKind::IO, &*expected));
         }
     }
 
