@@ -15,7 +15,7 @@
 //! the lock for a minimum time, which must be longer than the clock skew plus `max_delay`. The replica does
 //! not have to wait for that time to pass: the keys stay on the servers even if the replica exits.
 //!
-//! **A replica skips a tick for which it is late.** A pause can outlast any `min_hold`, and the replica would
+//! **A replica skips a tick if it is too late.** A pause can outlast any `min_hold`, and the replica would
 //! then find the lock free and repeat the tick. It therefore reads the clock before and after it acquires the
 //! lock. If the replica that acquired the lock is late, no replica runs that tick.
 //!

@@ -5,7 +5,7 @@
 //! spawns the hidden subcommand `redlock start`, which blocks on a socket called the gate. Once the watchdog
 //! is ready, `redlock run` sends its standard input through the gate, and the child executes the command.
 //! Either process can be paused on the way, so the message includes the time at which the lock expires, and
-//! the child checks that time last.
+//! the child checks that time directly before `exec`.
 
 use std::{
     env,
@@ -233,7 +233,7 @@ pub(crate) fn start(command: &[OsString]) -> Failure {
 
 /// Returns the failure for a command that was not started because its lock is no longer valid.
 pub(crate) fn expired_before_start() -> Failure {
-    Failure::new(LOST, "the command was not started, because the lock has expired")
+    Failure::new(LOST, "the command was not started, because a pause outlasted the lock's validity")
 }
 
 /// Waits for `redlock run` to send the file descriptor for the command's standard input, and the time at

@@ -48,7 +48,7 @@ It also has these codes of its own:
   75   another client holds the lock (--conflict-exit-code changes this code)
   78   so many servers rejected the request that no quorum is possible; check the password,
        the Redis user's permissions and the type of the key
-  79   the lock was lost before the command ended, whatever the command's own exit code was
+  79   the lock was lost before the command ended or could start, whatever the command's own exit code was
   124  the command was stopped because it reached the --at-most time limit
   126  the command could not be executed
   127  the command was not found
@@ -65,7 +65,8 @@ A TIME is a number of seconds, or a duration with units, such as 500ms or \"1h 3
 const STOPPING: &str = "\
 redlock stops the command if the servers report that the lock is gone. It also stops the command if it \
 cannot extend the lock on a quorum and only --kill-after remains until the lock expires. The command gets \
-SIGTERM first, and SIGKILL after --kill-after but before the lock expires. The command is also stopped if \
+SIGTERM first, and SIGKILL after --kill-after but before the lock expires. Once the lock has expired, it \
+gets only SIGKILL. The command is also stopped if \
 redlock itself is killed or suspended. If the command crashes, its remaining processes are stopped in the \
 same way.
 

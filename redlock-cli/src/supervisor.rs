@@ -468,8 +468,8 @@ impl Supervisor<'_> {
     async fn release(&self, keep_alive: KeepAlive) -> bool {
         let (valid, removals) = (keep_alive.is_valid(), self.monitor.removals());
         match keep_alive.unlock().await {
-            // `NotHeld` can also mean that the validity ran out after the job had ended, which does not make
-            // the job fail. In that case, a quorum of the nodes still had the keys.
+            // Count `NotHeld` as a loss only if no quorum removed the keys. Otherwise the validity ran out
+            // only after the job had ended.
             Ok(UnlockOutcome::NotHeld) if self.monitor.removals() - removals <= self.nodes.len() / 2 => false,
             Ok(UnlockOutcome::Kept { remaining, .. }) => {
                 self.output.verbose(|| format!("the lock remains held for another {}", readable(remaining)));

@@ -270,9 +270,9 @@ impl Redlock {
     /// A background task extends the lock. That task needs a free worker thread: if all of the async
     /// runtime's threads are blocked for longer than the remaining validity, the lock is lost.
     ///
-    /// If the closure completes, `using` returns its value, even if the lock was lost during the closure's
-    /// last step or cannot be released. Use [`with_outcome`](LockRequest::with_outcome) to learn whether you
-    /// still held the lock at the end.
+    /// If the closure completes, `using` returns its value, even if the lock was lost after the closure's
+    /// last `.await` or cannot be released. Use [`with_outcome`](LockRequest::with_outcome) to learn whether
+    /// you still held the lock at the end.
     ///
     /// Threads and tasks that the closure starts can outlive it. Give each thread or task a clone of the
     /// [`Lease`], and make that thread or task stop when the lease becomes invalid. Other clients cannot
@@ -439,7 +439,7 @@ impl Redlock {
     ///
     /// * [`Error::Lost`] if the old lock token is no longer on a quorum of the servers, because the lock has
     ///   expired or another process has used the parts. You also get this error if the lock's
-    ///   [`max_hold`](LockParts::max_hold) ends before or during the call, which then releases the lock.
+    ///   [`max_hold`](LockParts::max_hold) ends before or during the call. The call then removes the keys.
     /// * [`Error::NoQuorum`] if too few servers replied. Some servers may already have replaced the old lock
     ///   token with the new one, and the call releases the lock on those servers. A second call with the same
     ///   parts can succeed if a quorum of the servers still have the old lock token.

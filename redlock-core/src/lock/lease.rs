@@ -176,9 +176,10 @@ impl Lease {
     /// # In the closure of `using`
     ///
     /// If the closure of [`using`](crate::Redlock::using) has polled this future and not dropped it, the
-    /// closure is polled once more after the loss, so that it can return a value. The closure must not resume
-    /// its work in that poll. Create the future inside the `select!`, as the example does, because a future
-    /// that outlives the `select!` also lets the closure resume at any later `.await`.
+    /// closure is polled once more after the loss, so that it can return a value. That poll can reach every
+    /// future in the closure. Put all of the work in one `select!`, as the example does, and return when this
+    /// future completes. If you keep this future after the `select!`, the closure still gets that poll, and
+    /// resumes whatever it is awaiting then.
     ///
     /// # Cancellation
     ///
@@ -291,6 +292,8 @@ struct Validity {
     valid_until: Instant,
     /// The time at which the last successful acquire or extension began.
     confirmed_at: Instant,
+    /// The approximate time at which the keys expire on the nodes, unless they are extended or released.
+    keys_expire: Instant,
     /// Whether the lock has been released, given up or found to be lost. This flag is never cleared.
     has_ended: bool,
     /// Whether `valid_until` is the end of the maximum hold. If so, an expiry is reported as
@@ -326,6 +329,7 @@ impl LeaseState {
         let state = Mutex::new(Validity {
             valid_until,
             confirmed_at: acquired_at,
+            keys_expire: acquired_at + claim.ledger.ttl().get(),
             has_ended: false,
             ends_at_max_hold: max_hold_end == Some(valid_until),
             failed_extension: None,
@@ -395,7 +399,7 @@ impl LeaseState {
     pub(crate) fn end_by_drop(&self) {
         self.end();
         let deferred = (self.ref_count.load(Ordering::Acquire) > 1).then(|| DeferredRelease {
-            keys_expire: self.confirmed_at() + self.claim.ledger.ttl().get(),
+            keys_expire: self.state().keys_expire,
             lock: ptr::from_ref(self).addr(),
         });
         if let Some(deferred) = deferred {
@@ -543,7 +547,7 @@ impl LeaseState {
             Ok((valid_until, _))
                 if self.extend_to(max_hold_end.map_or(valid_until, |end| end.min(valid_until))) =>
             {
-                self.record_success(start, max_hold_end);
+                self.record_success(start, ttl, max_hold_end);
                 self.ticket().block_others_until(self.valid_until());
                 annotation::write(&self.nodes, &self.claim).await;
                 return Ok(());
@@ -570,9 +574,10 @@ impl LeaseState {
 
     /// Records the success of an extension that began at `start`. Any earlier failure is forgotten, so that
     /// it is not reported as the cause of a later loss.
-    fn record_success(&self, start: Instant, max_hold_end: Option<Instant>) {
+    fn record_success(&self, start: Instant, ttl: Ttl, max_hold_end: Option<Instant>) {
         let mut state = self.state();
         state.confirmed_at = start;
+        state.keys_expire = state.keys_expire.max(start + ttl.get());
         state.ends_at_max_hold = max_hold_end == Some(state.valid_until);
         state.failed_extension = None;
     }

@@ -1,43 +1,41 @@
 //! Finds out whether the closure of `using` is itself waiting for the loss of its lock.
 //!
 //! `using` does not poll a closure whose lock has expired, unless the closure is waiting in `Lease::lost`. A
-//! future cannot tell which task polls it, so `using` records its thread for the duration of each poll. A
+//! future cannot tell which task polls it, so `using` marks its thread for the duration of each poll. A
 //! `lost` future that is polled on that thread in the meantime must be part of the closure.
+//!
+//! If calls of `using` are nested, only the innermost call counts. That call may drop its closure without
+//! polling it, and the outer closure would then resume without having seen its own loss.
 
 use std::{
+    cell::Cell,
     ptr,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
 /// Counts the `Lease::lost` futures that the closure of `using` is waiting for.
 #[derive(Debug, Default)]
-pub(crate) struct Listeners {
-    /// The [ID](thread_id) of the thread that is polling the closure, or zero between polls.
-    polling_thread: AtomicUsize,
-    count: AtomicUsize,
-}
+pub(crate) struct Listeners(AtomicUsize);
 
 impl Listeners {
     /// Runs `poll`, which polls the closure.
     pub(crate) fn in_closure<T>(&self, poll: impl FnOnce() -> T) -> T {
-        self.polling_thread.store(thread_id(), Relaxed);
-        let polled = poll();
-        self.polling_thread.store(0, Relaxed);
-        polled
+        let _restore = Restore(POLLED.replace(self));
+        poll()
     }
 
     /// Returns a guard that counts the caller as a listener, or `None` if the caller is not part of the
     /// closure.
     pub(crate) fn register(&self) -> Option<Listener<'_>> {
-        (self.polling_thread.load(Relaxed) == thread_id()).then(|| {
-            self.count.fetch_add(1, Relaxed);
+        ptr::eq(POLLED.get(), self).then(|| {
+            self.0.fetch_add(1, Relaxed);
             Listener(self)
         })
     }
 
     /// Returns whether the closure is waiting for the loss of its lock.
     pub(crate) fn any(&self) -> bool {
-        self.count.load(Relaxed) > 0
+        self.0.load(Relaxed) > 0
     }
 }
 
@@ -46,12 +44,20 @@ pub(crate) struct Listener<'a>(&'a Listeners);
 
 impl Drop for Listener<'_> {
     fn drop(&mut self) {
-        self.0.count.fetch_sub(1, Relaxed);
+        self.0.0.fetch_sub(1, Relaxed);
     }
 }
 
-/// Returns a nonzero number that no other running thread has. Unlike a `ThreadId`, it fits in an atomic.
-fn thread_id() -> usize {
-    thread_local!(static MARKER: u8 = const { 0 });
-    MARKER.with(|marker| ptr::from_ref(marker).addr())
+/// Restores the previous value of [`POLLED`] after a poll, even if the closure panics.
+struct Restore(*const Listeners);
+
+impl Drop for Restore {
+    fn drop(&mut self) {
+        POLLED.set(self.0);
+    }
+}
+
+thread_local! {
+    /// Identifies the lock whose closure this thread is polling. The pointer is only ever compared.
+    static POLLED: Cell<*const Listeners> = const { Cell::new(ptr::null()) };
 }

@@ -67,9 +67,9 @@ where
     /// Runs the closure under the lock, and returns its value together with the result of the release.
     ///
     /// Awaiting the request directly returns `Ok` whenever the closure completes, even if the lock was lost
-    /// during the closure's last step. [`UnlockOutcome::Released`] confirms that you held the lock until the
-    /// end. [`UnlockOutcome::Kept`] does not, because it needs no reply from any server. Call this method
-    /// last, after any options.
+    /// after the closure's last `.await`. [`UnlockOutcome::Released`] and [`UnlockOutcome::Deferred`] confirm
+    /// that you held the lock until the end. [`UnlockOutcome::Kept`] does not, because it needs no reply from
+    /// any server. Call this method last, after any options.
     ///
     /// If a task still has a clone of the [`Lease`] when the closure completes, the lock cannot be released
     /// yet. This method then extends the lock once to check that it is still held, and returns

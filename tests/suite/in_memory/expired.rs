@@ -118,7 +118,7 @@ fn closure_that_waits_for_the_loss_returns_its_own_value_after_a_stall() {
 }
 
 #[test]
-fn wait_for_the_loss_counts_inside_a_combinator_and_inside_another_closure() {
+fn wait_for_the_loss_counts_inside_a_combinator() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         let job = redlock.using("x", TTL, async |lease| {
@@ -126,11 +126,17 @@ fn wait_for_the_loss_counts_inside_a_combinator_and_inside_another_closure() {
             join(waits.next(), harness.sleep(10)).await.0
         });
         assert_eq!(with_stall(harness, job).await.unwrap(), Some(()));
+    });
+}
 
+#[test]
+fn closure_does_not_resume_if_only_a_nested_closure_waits_for_the_loss() {
+    Harness::new(3).test(async |harness| {
+        let redlock = harness.redlock();
         let job = redlock.using("outer", TTL, async |outer| {
-            redlock.using("inner", 60 * TTL, async |_| outer.lost().await).await
+            drop(redlock.using("inner", TTL, async |_| outer.lost().await).await);
         });
-        with_stall(harness, job).await.unwrap().unwrap();
+        assert!(matches!(with_stall(harness, job).await, Err(Error::Lost(_))));
     });
 }
 
@@ -321,7 +327,9 @@ fn idle_method_waits_for_a_stored_lease_only_until_the_keys_expire() {
         assert_eq!(harness.timed(redlock.idle()).await.1, TTL);
         harness.assert_free("x");
 
-        let expired = redlock.lock("y", TTL).await.unwrap();
+        let mut expired = redlock.lock("y", 60 * TTL).await.unwrap();
+        harness.sleep(59_000).await;
+        expired.extend(TTL).await.unwrap();
         harness.sleep(1_000).await;
         let _stored = expired.lease();
         drop(expired);
