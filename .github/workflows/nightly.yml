@@ -17,6 +17,8 @@ jobs:
       # mutual exclusion, and checks that fencing tokens stay in order despite them.
       - run: cargo run --release --locked -p redlock-tests --bin simulate -- --seeds 10000000 --seconds 1800 --start random
       - run: cargo run --release --locked -p redlock-tests --bin simulate -- --seeds 10000000 --seconds 600 --fenced --faults tokens --start random
+      # A few workloads are known to break a promise. docs/testing.md has their share and the reasons.
+      - run: cargo run --release --locked -p redlock-tests --bin promises -- --seeds 5000 --tolerate 5 --start random
   chaos:
     runs-on: ubuntu-latest
     timeout-minutes: 60

@@ -1,0 +1,59 @@
+//! Checks the promises about errors, time limits and throughput for many seeds, on all CPU cores. Prints each
+//! seed that breaks a promise, and then the share of such seeds.
+
+use std::{
+    process::ExitCode,
+    sync::atomic::{AtomicU64, Ordering},
+    thread,
+};
+
+use clap::Parser;
+use redlock_tests::{
+    seed,
+    stress::promises::{Promise, Verdict, check},
+};
+
+/// Runs a random workload for each seed on healthy and on failing servers, and checks the library's promises.
+#[derive(Debug, Parser)]
+struct Arguments {
+    /// How many seeds to run
+    #[arg(long, default_value_t = 2_000)]
+    seeds: u64,
+    /// The first seed: a number, or `random`
+    #[arg(long, default_value = "0", value_parser = seed)]
+    start: u64,
+    /// The percentage of seeds that may break a promise. A call that ends too late always fails the run
+    #[arg(long, default_value_t = 0, value_name = "PERCENT")]
+    tolerate: u64,
+}
+
+#[allow(clippy::print_stdout)]
+fn main() -> ExitCode {
+    let Arguments { seeds, start, tolerate } = Arguments::parse();
+    println!("seeds from {start}");
+    let next = AtomicU64::new(0);
+    let work = || -> Vec<Verdict> {
+        let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+        let verdicts =
+            numbers.take_while(|number| *number < seeds).map(|number| check(start.wrapping_add(number)));
+        verdicts
+            .filter(|verdict| !verdict.breaches.is_empty())
+            .inspect(|verdict| println!("{verdict}"))
+            .collect()
+    };
+    let broken: Vec<Verdict> = thread::scope(|scope| {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let workers: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("a run has panicked")).collect()
+    });
+    let count = |promise| {
+        broken
+            .iter()
+            .filter(|verdict| verdict.breaches.iter().any(|breach| breach.promise == promise))
+            .count()
+    };
+    Promise::ALL.into_iter().for_each(|promise| println!("{promise:?}: {} seeds", count(promise)));
+    println!("{} of {seeds} seeds break a promise", broken.len());
+    let is_tolerated = 100 * broken.len() as u64 <= tolerate * seeds && count(Promise::CallsEndInTime) == 0;
+    if is_tolerated { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
