@@ -105,26 +105,13 @@ impl AcquireParams {
         })
     }
 
-    /// Returns the parameters with which a `lock_any` call tries `name`, without waiting for a holder. The
-    /// call has already made `made` attempts, and has `acquire_timeout` left until its deadline.
-    pub(crate) fn for_one_name(
-        &self,
-        name: &Resources,
-        made: u32,
-        acquire_timeout: Option<Duration>,
-    ) -> Self {
-        let max_attempts = self.retry.max_attempts.map(|max| max.saturating_sub(made));
-        let retry = RetryPolicy { count: Some(0), max_attempts, acquire_timeout, ..self.retry.clone() };
-        Self { resources: name.clone(), retry, ..self.clone() }
-    }
-
     /// Returns whether the call waits in the lock manager's queue. A call that makes a single attempt does not.
     pub(crate) fn is_queued(&self) -> bool {
         !self.retry.is_single()
     }
 
-    /// Creates the claim for a new attempt: the keys to write, together with a fresh lock token.
-    pub(crate) fn claim(&self, nodes: &Nodes) -> Arc<Claim> {
-        nodes.claim(self.resources.clone(), self.key_ttl, self.note.clone(), self.shared)
+    /// Creates the claim for a new attempt: the `keys` to write, together with a fresh lock token.
+    pub(crate) fn claim(&self, nodes: &Nodes, keys: &Resources) -> Arc<Claim> {
+        nodes.claim(keys.clone(), self.key_ttl, self.note.clone(), self.shared)
     }
 }

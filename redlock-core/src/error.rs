@@ -4,11 +4,15 @@
 //! When the call gives up, it converts that value into an `Error`, whose [`RoundReport`] lists each node's
 //! reply. The small `Display` types at the end of the file format the variable parts of the messages.
 
-use std::{fmt, time::Instant};
+use std::{fmt, time::Duration};
 
 use crate::{
-    backend::inspect::Holder, error::reply::NodeReply, formatting::Excerpt, resources::Resources,
-    rules::quorum::FailureReason, validation_error::InvalidRequest,
+    backend::inspect::Holder,
+    error::reply::{NodeOutcome, NodeReply, most_refusals_by_one_holder},
+    formatting::Excerpt,
+    resources::Resources,
+    rules::quorum::{FailureReason, quorum},
+    validation_error::InvalidRequest,
 };
 
 pub(crate) mod reply;
@@ -87,40 +91,10 @@ impl Error {
     pub(crate) fn with_refusal(self, refusal: Refusal) -> Self {
         match self {
             Self::Contended(mut report) => {
-                report.refusal = Refusal { holder: None, ..refusal };
-                report.holder = refusal.holder;
-                if refusal.is_split_vote { Self::NoQuorum(report) } else { Self::Contended(report) }
+                report.refusal = refusal;
+                report.holder = report.refusal.holder.take();
+                if report.refusal.is_split_vote { Self::NoQuorum(report) } else { Self::Contended(report) }
             }
-            other => other,
-        }
-    }
-
-    /// Converts the error for one candidate of `lock_any` into the error for the whole call.
-    ///
-    /// The new error lists all candidate `names`, and its count includes the earlier `attempts` on other
-    /// candidates.
-    pub(crate) fn for_all_candidates(self, names: &Resources, attempts: u32) -> Self {
-        let widen = |report: Box<RoundReport>| {
-            let key = report
-                .refusal
-                .non_expiring_key
-                .and_then(|position| report.resources.as_slice().get(position));
-            let non_expiring_key = key.and_then(|key| names.iter().position(|name| name == key));
-            Box::new(RoundReport {
-                refusal: Refusal {
-                    non_expiring_key,
-                    is_split_vote: report.refusal.is_split_vote,
-                    ..Refusal::default()
-                },
-                resources: names.clone(),
-                attempts: report.attempts.saturating_add(attempts),
-                ..*report
-            })
-        };
-        match self {
-            Self::Contended(report) => Self::Contended(widen(report)),
-            Self::NoQuorum(report) => Self::NoQuorum(widen(report)),
-            Self::Rejected(report) => Self::Rejected(widen(report)),
             other => other,
         }
     }
@@ -237,11 +211,10 @@ pub(crate) struct Refusal {
     /// The first holder with a note that a node reported. Notes are read only if the failed request has a
     /// note.
     pub(crate) holder: Option<Holder>,
-    /// The index in the call's resources of a key that is held, if the call has read the keys from the nodes.
-    pub(crate) held_key: Option<usize>,
-    /// The index in the call's resources of a key that has no expiry. No client can acquire the lock while
-    /// that key exists.
-    pub(crate) non_expiring_key: Option<usize>,
+    /// A key that is held, if the call has read the keys from the nodes.
+    pub(crate) held_key: Option<String>,
+    /// A key that has no expiry. No client can acquire the lock while that key exists.
+    pub(crate) non_expiring_key: Option<String>,
     /// Whether the holder is another call of the same lock manager.
     pub(crate) is_held_locally: bool,
     /// Whether the call's attempts ended in split votes and it never saw a holder, so that the lock may be
@@ -290,7 +263,7 @@ impl RoundReport {
     /// ```
     #[must_use]
     pub fn non_expiring_key(&self) -> Option<&str> {
-        self.resources.iter().nth(self.refusal.non_expiring_key?)
+        self.refusal.non_expiring_key.as_deref()
     }
 }
 
@@ -320,9 +293,8 @@ pub(crate) struct FailedRound {
     pub(crate) is_certain: bool,
     /// Whether the caller stopped polling the round's future until the round's time had run out.
     pub(crate) was_abandoned: bool,
-    /// The time at which the last grant or refusal arrived. It is recorded only for rounds that have a
-    /// deadline.
-    pub(crate) last_vote: Option<Instant>,
+    /// How long the slowest grant or refusal took. It is recorded only for attempts to acquire a lock.
+    pub(crate) round_trip: Duration,
     /// The number of attempts to report in the error, which is zero if no request was sent.
     pub(crate) attempts: u32,
     pub(crate) replies: Vec<NodeReply>,
@@ -336,7 +308,7 @@ impl FailedRound {
             no_quorum_holds: true,
             is_certain: true,
             was_abandoned: false,
-            last_vote: None,
+            round_trip: Duration::ZERO,
             attempts: 0,
             replies: Vec::new(),
         }
@@ -351,6 +323,18 @@ impl FailedRound {
     /// Returns the result for a call whose time ran out before it learned anything about the lock.
     pub(crate) fn out_of_time() -> Self {
         Self { reason: FailureReason::NoQuorum, ..Self::known_to_be_held() }
+    }
+
+    /// Returns whether the attempt was refused, but no holder has a majority of the nodes. The refusals may
+    /// then come from competing attempts.
+    ///
+    /// A split vote cannot be recognized if a backend does not report the holder's lock token, so the lock
+    /// then counts as held.
+    pub(crate) fn may_be_split(&self) -> bool {
+        let mut refusals = self.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
+        self.reason == FailureReason::Refused
+            && refusals.all(|reply| reply.holder.is_some())
+            && (1..quorum(self.replies.len())).contains(&most_refusals_by_one_holder(&self.replies))
     }
 
     pub(crate) fn report(self, resources: &Resources) -> Box<RoundReport> {
@@ -423,11 +407,9 @@ struct Subject<'a>(&'a RoundReport);
 impl fmt::Display for Subject<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let RoundReport { resources, refusal, .. } = self.0;
-        match (resources.as_slice(), refusal.held_key) {
+        match (resources.as_slice(), &refusal.held_key) {
             ([_], _) => write!(f, "{resources} is"),
-            (names, Some(held)) if held < names.len() => {
-                write!(f, "{:?} of {resources} is", Excerpt(&names[held]))
-            }
+            (_, Some(held)) => write!(f, "{:?} of {resources} is", Excerpt(held)),
             _ => write!(f, "{resources} are"),
         }
     }
@@ -483,8 +465,11 @@ mod tests {
         assert_eq!(error.to_string(), "\"a\" is held by another client (4 attempts)");
         let error = Error::Contended(report(&["a", "b"]));
         assert_eq!(error.to_string(), "\"a\", \"b\" are held by another client (4 attempts)");
-        let one =
-            error.with_refusal(Refusal { held_key: Some(1), is_held_locally: true, ..Refusal::default() });
+        let one = error.with_refusal(Refusal {
+            held_key: Some("b".into()),
+            is_held_locally: true,
+            ..Refusal::default()
+        });
         let expected = "\"b\" of \"a\", \"b\" is held by another call of this `Redlock` (4 attempts)";
         assert_eq!(one.to_string(), expected);
     }
@@ -509,7 +494,7 @@ mod tests {
             (noted, ", 01234567 (x\\ny)"),
             (error(None, None), ""),
             (
-                error(None, Some(0)),
+                error(None, Some("a".to_owned())),
                 "; key \"a\" has no expiry, so it is probably not a lock; use a different name or a \
                  key prefix",
             ),

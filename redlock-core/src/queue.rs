@@ -65,7 +65,9 @@ struct WaitQueue {
     attempt_time: Option<Duration>,
     /// Whether the last attempt found the lock held.
     finding: Finding,
-    /// When a waiter last made a final attempt out of turn, because it had run out of time or retries.
+    /// The last time at which `finding` said that the lock is held.
+    last_held: Option<Instant>,
+    /// When a call that had run out of time or retries last began an attempt.
     final_attempt: Option<Instant>,
     /// The approximate number of attempts in flight. Only queues of readers use this.
     readers_in_flight: u32,
@@ -81,26 +83,22 @@ struct WaitQueue {
 
 /// What the last attempt in a queue found out about the lock. A waiter that runs out of time can report this
 /// as its own error, without sending a request.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) enum Finding {
     /// No attempt has finished yet, or the last attempt could not tell whether the lock is held.
     #[default]
     Unknown,
-    /// The lock is held, but there are no node replies to put in an error. This is the case when a call in
-    /// this queue has acquired the lock, for example.
-    Held,
-    /// The nodes refused this attempt, because another client holds the lock.
-    Refused(Box<FailedRound>),
+    /// This attempt ended in a split vote.
+    Split(Arc<FailedRound>),
+    /// The lock is held. The refusal is `None` if a call in this queue has acquired the lock.
+    Held(Option<Arc<FailedRound>>),
 }
 
 impl Finding {
     /// Returns the failure to report to a waiter, or `None` if the lock is not known to be held.
-    fn as_refusal(&self) -> Option<FailedRound> {
-        match self {
-            Self::Unknown => None,
-            Self::Held => Some(FailedRound::known_to_be_held()),
-            Self::Refused(round) => Some(FailedRound::clone(round)),
-        }
+    pub(crate) fn as_refusal(&self) -> Option<FailedRound> {
+        let Self::Held(refusal) = self else { return None };
+        Some(refusal.as_deref().cloned().unwrap_or_else(FailedRound::known_to_be_held))
     }
 }
 
@@ -166,6 +164,13 @@ impl fmt::Debug for Waiters {
 impl WaitQueue {
     fn is_idle(&self) -> bool {
         self.active.is_none() && self.waiting.is_empty()
+    }
+
+    fn set_finding(&mut self, finding: Finding, now: Instant) {
+        if let Finding::Held(_) = self.finding {
+            self.last_held = Some(now);
+        }
+        self.finding = finding;
     }
 
     /// Returns the stage of `ticket`, or `None` if it is not the active ticket.
@@ -390,21 +395,30 @@ impl Ticket {
     }
 
     /// Shares the result of this call's attempt with the other calls in the queue.
-    pub(crate) fn set_finding(&self, finding: Finding) {
-        self.if_queued(|queue| queue.finding = finding);
+    pub(crate) fn set_finding(&self, finding: Finding, now: Instant) {
+        self.if_queued(|queue| queue.set_finding(finding, now));
     }
 
-    /// Returns the failure of the last attempt in this queue, if that attempt found the lock held.
-    pub(crate) fn known_refusal(&self) -> Option<FailedRound> {
-        self.if_queued(|queue| queue.finding.as_refusal()).flatten()
+    /// Returns a refusal to report if the queue has known the lock to be held at any time after `since`.
+    pub(crate) fn refusal_since(&self, since: Instant) -> Option<FailedRound> {
+        self.if_queued(|queue| {
+            let was_held = queue.last_held > Some(since);
+            queue.finding.as_refusal().or_else(|| was_held.then(FailedRound::known_to_be_held))
+        })
+        .flatten()
     }
 
-    /// Decides whether a waiter that has run out of time makes a final attempt. Returns `None` if it should,
-    /// and otherwise the refusal to report instead.
+    /// Records that a call without retries began an attempt at `start`, on which other such calls can rely.
+    pub(crate) fn record_final_attempt(&self, start: Instant) {
+        self.if_queued(|queue| queue.final_attempt = queue.final_attempt.max(Some(start)));
+    }
+
+    /// Returns what a waiter that has run out of time or retries can rely on, instead of making a final
+    /// attempt. The waiter must make the attempt if the result is [`Finding::Unknown`].
     ///
     /// Thousands of calls can time out together, and their final attempts would overload the nodes. While the
-    /// lock is known to be held, only one of those calls per `interval` makes an attempt.
-    pub(crate) fn instead_of_final_attempt(&self, now: Instant, interval: Duration) -> Option<FailedRound> {
+    /// lock is held or the vote is split, only one of those calls per `interval` makes an attempt.
+    pub(crate) fn instead_of_final_attempt(&self, now: Instant, interval: Duration) -> Finding {
         self.if_queued(|queue| {
             // Reuse only a final attempt that was made after this call joined. The lock may have been
             // released since an older attempt.
@@ -413,12 +427,12 @@ impl Ticket {
                 .final_attempt
                 .is_some_and(|last| joined < last && now.saturating_duration_since(last) < interval)
             {
-                return queue.finding.as_refusal();
+                return queue.finding.clone();
             }
             queue.final_attempt = Some(now);
-            None
+            Finding::Unknown
         })
-        .flatten()
+        .unwrap_or_default()
     }
 
     /// Records that a reader starts its attempt, and normally lets the next reader start at once.
@@ -437,21 +451,21 @@ impl Ticket {
 
     /// Records that a reader has acquired its lock. If the reader had kept the turn, the next batch of
     /// readers starts.
-    pub(crate) fn reader_admitted(&mut self) {
+    pub(crate) fn reader_admitted(&mut self, now: Instant) {
         // A reader that is still queued was the last of its batch. Nodes reply in order, so the earlier
         // attempts of the batch have ended too.
         let ended = if self.queued { READER_BATCH } else { 1 };
-        self.with_queue(|queue| queue.readers_in_flight = queue.readers_in_flight.saturating_sub(ended));
+        self.with_queue(|queue| {
+            queue.readers_in_flight = queue.readers_in_flight.saturating_sub(ended);
+            queue.set_finding(Finding::Unknown, now);
+        });
         self.step_aside();
     }
 
     /// Records that a reader's attempt has failed. The batch is marked as full, so the readers now wait in
     /// the queue and only the first of them retries.
-    pub(crate) fn reader_refused(&mut self, now: Instant, timeout: Duration) {
+    pub(crate) fn reader_refused(&self) {
         self.with_queue(|queue| queue.readers_in_flight = READER_BATCH);
-        if !self.queued {
-            self.join(now, timeout);
-        }
     }
 
     /// Runs `change` on the list of free names that the `lock_any` calls in this queue share.
@@ -477,7 +491,7 @@ impl Ticket {
             queue.waiting.remove(&self.number);
             (queue.active, queue.active_until, queue.last_attempt) =
                 (Some((self.number, Stage::Holding)), Some(until), Some(now));
-            queue.finding = Finding::Held;
+            queue.finding = Finding::Held(None);
         });
     }
 

@@ -177,14 +177,16 @@ impl Redlock {
     /// # }
     /// ```
     ///
-    /// # Short waits
+    /// # When the call waits
     ///
-    /// The call can still wait briefly in three cases:
+    /// The call can still wait in these cases:
     ///
     /// * If this lock manager is releasing the same names, the call waits for that release.
     /// * If several clients try at the same instant, each may be granted the lock by only a minority of the
     ///   servers (a *split vote*). The clients then retry after short random delays until one of them holds
     ///   the lock.
+    /// * If only a minority of the reachable servers has the holder's keys, the call first rules out a split
+    ///   vote. With a long TTL, that usually takes 2 to 4 s.
     /// * If this lock manager has just held the lock, once or several times in a row, for at least
     ///   `max(500 ms, 200 x round trip)`, the call first leaves the lock free for
     ///   `max(5 ms, 5 x round trip)`. Without this pause, a loop of `try_lock` calls could starve other

@@ -12,12 +12,13 @@ use std::{
 };
 
 use crate::{
-    error::{FailedRound, reply::NodeReply},
-    round::{claim::Claim, fan_out::FanOut, fencing::Fence, nodes::Nodes, votes::Votes},
+    error::reply::NodeReply,
+    round::{
+        claim::Claim, fan_out::FanOut, fencing::Fence, nodes::Nodes, rollback::FailedAttempt, votes::Votes,
+    },
     rules::quorum::Patience,
     runtime::box_cold,
     telemetry::Verb,
-    token::Token,
 };
 
 pub(crate) mod annotation;
@@ -34,6 +35,7 @@ pub(crate) mod node;
 pub(crate) mod nodes;
 pub(crate) mod reaper;
 pub(crate) mod request;
+pub(crate) mod rollback;
 pub(crate) mod takeover;
 pub(crate) mod votes;
 
@@ -56,30 +58,15 @@ pub(crate) struct AcquireRound {
     is_finished: bool,
 }
 
-/// The time limits of one attempt, and the facts that decide how long a failing attempt waits for replies.
+/// The limits of one attempt.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
     /// How long each node may take to reply.
     pub(crate) timeout: Duration,
     /// The time at which the whole call must return, or `None` if the call has no time limit.
     pub(crate) deadline: Option<Instant>,
-    /// The time from which a failed attempt is no longer retried, or `None` if a retry is always possible.
-    pub(crate) last_attempt_from: Option<Instant>,
-    /// Whether the round follows a split vote. If it fails, it must find out whether another client has a
-    /// majority.
-    pub(crate) after_split_vote: bool,
-}
-
-impl Bounds {
-    /// Returns how long the round should wait for more replies if it is failing. `now` reads the clock.
-    fn patience(&self, now: impl FnOnce() -> Instant) -> Patience {
-        let is_last = self.last_attempt_from.is_some_and(|from| from <= now());
-        match (self.after_split_vote, is_last) {
-            (true, _) => Patience::AfterSplitVote { is_last },
-            (false, true) => Patience::LastAttempt,
-            (false, false) => Patience::WillRetry,
-        }
-    }
+    /// Whether `max_attempts` allows no further attempt.
+    pub(crate) is_last: bool,
 }
 
 impl AcquireRound {
@@ -88,7 +75,7 @@ impl AcquireRound {
     pub(crate) fn new(nodes: &Arc<Nodes>, claim: Arc<Claim>, fenced: bool, bounds: Bounds) -> Self {
         let proposal = fenced.then(|| nodes.fence_proposal());
         let fan_out = nodes.acquire_all(&claim, proposal, bounds.timeout);
-        let votes = Votes::for_acquire(nodes, fenced);
+        let votes = Votes::for_acquire(nodes, fenced, bounds.is_last);
         let (verb, fence) = (Verb::Acquire, if fenced { Fence::Wanted } else { Fence::None });
         Self { nodes: nodes.clone(), claim, fan_out, votes, verb, fence, bounds, is_finished: false }
     }
@@ -115,8 +102,8 @@ impl AcquireRound {
 
     /// Collects the votes, and returns whether a quorum granted the request before `valid_until`.
     async fn is_granted(&mut self, valid_until: Instant) -> bool {
-        let Self { nodes, votes, fan_out, bounds, .. } = self;
-        votes.collect(fan_out, Some(valid_until), || bounds.patience(|| nodes.now())).await
+        let patience = Patience::Deciding { is_last: self.bounds.is_last };
+        self.votes.collect(&mut self.fan_out, Some(valid_until), patience).await
     }
 
     /// Turns a successful round that began at `start` into its result. Requests that are still in flight
@@ -134,22 +121,15 @@ impl AcquireRound {
         }
     }
 
-    /// Ends a failed round. Returns the release of its keys, and a report of why the round failed.
+    /// Ends a failed round. The result releases its keys, and can find out why the round failed.
     ///
     /// The release is addressed to all nodes, not only to those that granted the lock, because an acquire
     /// request that is still in flight may yet write the keys.
-    pub(crate) fn roll_back(mut self) -> (Rollback, FailedRound) {
+    pub(crate) fn roll_back(mut self) -> FailedAttempt {
         self.is_finished = true;
-        let was_left = self.claim.ledger.has_ended();
+        let was_abandoned = self.claim.ledger.has_ended();
         let fan_out = self.nodes.release_all(&self.claim);
-        let failed = FailedRound { was_abandoned: was_left, ..self.votes.take_failure() };
-        self.nodes.telemetry().round_decided(
-            self.verb,
-            &self.claim.token,
-            Some(failed.reason),
-            self.votes.tally(),
-        );
-        (Rollback { claim: self.claim.clone(), fan_out }, failed)
+        FailedAttempt::new(self, fan_out, was_abandoned)
     }
 }
 
@@ -174,34 +154,4 @@ pub(crate) struct SuccessfulRound {
     pub(crate) replies: Vec<NodeReply>,
     /// The fencing token, if the lock has one.
     pub(crate) fence: Option<NonZeroU64>,
-}
-
-/// The release of a failed round's keys. If this value is dropped, the release runs in the background.
-#[derive(Debug)]
-pub(crate) struct Rollback {
-    claim: Arc<Claim>,
-    fan_out: FanOut,
-}
-
-impl Rollback {
-    pub(crate) fn claim(&self) -> Arc<Claim> {
-        self.claim.clone()
-    }
-
-    pub(crate) fn token(&self) -> Token {
-        self.claim.token.clone()
-    }
-
-    /// Sends the release to the nodes without waiting for their replies.
-    pub(crate) async fn begin(self) {
-        self.fan_out.start().await;
-    }
-
-    /// Sends the release, and waits until every node that is known to hold the keys has replied or timed out.
-    pub(crate) async fn until_released(mut self, nodes: &Nodes) {
-        let written: Vec<_> = (0..nodes.len()).filter(|node| self.claim.ledger.is_written(*node)).collect();
-        let has_replied =
-            |node: &usize, replies: &[NodeReply]| replies.iter().any(|reply| reply.node == *node);
-        self.fan_out.until(|replies| written.iter().all(|node| has_replied(node, replies))).await;
-    }
 }

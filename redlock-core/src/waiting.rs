@@ -55,17 +55,22 @@
 //!
 //! Only the first call in a lock manager's wait queue watches the nodes. The calls behind it sleep until
 //! their turn. Their retries are used up in the meantime, usually without an attempt (see `queue.rs`).
-//! `waiting/attempts.rs` keeps count of the retries and the remaining time.
+//! `waiting/attempts.rs` keeps count of the retries and the remaining time, and `waiting/evidence.rs` decides
+//! which error a call returns.
+//!
+//! A `lock_any` call moves through the same states, but its attempt is a search that may try several names.
 
 use std::{
     future::pending,
+    mem,
     pin::pin,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures_util::{
     FutureExt as _,
-    future::{Either, join, select},
+    future::{Either, OptionFuture, join, select},
 };
 
 use crate::{
@@ -74,7 +79,14 @@ use crate::{
     error::{Error, FailedRound, Refusal, reply::NodeOutcome},
     manager::Manager,
     queue::{Finding, GRACE, Position, Ticket},
-    round::{Bounds, Rollback, annotation::why_refused, best_effort::hold_back, nodes::Nodes},
+    resources::Resources,
+    round::{
+        Bounds,
+        annotation::why_refused,
+        best_effort::hold_back,
+        nodes::Nodes,
+        rollback::{FailedAttempt, Rollback},
+    },
     rules::{
         backoff::{Contention, Holder},
         quorum::FailureReason,
@@ -84,11 +96,13 @@ use crate::{
     token::Token,
     waiting::{
         attempts::{Attempts, Next, Pause},
+        evidence::{Evidence, Sign},
         release_watch::ReleaseWatch,
     },
 };
 
 pub(crate) mod attempts;
+mod evidence;
 pub(crate) mod release_watch;
 mod split_vote;
 
@@ -99,11 +113,15 @@ pub(crate) struct Waiting<'a> {
     pub(crate) attempts: Attempts<'a>,
     /// The call's place in the lock manager's wait queue.
     pub(crate) ticket: Ticket,
+    /// When the call began.
+    start: Instant,
     /// When the current attempt began.
-    pub(crate) attempt_start: Instant,
+    attempt_start: Instant,
     /// Whether a release notification triggered the current attempt.
     was_notified: bool,
-    contention: Contention,
+    pub(crate) contention: Contention,
+    /// What the call has seen so far. It is allocated only once an attempt has failed.
+    evidence: Option<Box<Evidence>>,
     /// The lock token under which this call blocks new readers. It is set once readers may have refused the call.
     hold_back_token: Option<Token>,
 }
@@ -117,9 +135,11 @@ impl<'a> Waiting<'a> {
             params,
             attempts,
             ticket,
+            start: attempt_start,
             attempt_start,
             was_notified: false,
             contention,
+            evidence: None,
             hold_back_token: None,
         }
     }
@@ -134,55 +154,62 @@ impl<'a> Waiting<'a> {
             ticket = ticket.for_reader();
         }
         let mut call = Self::new(nodes, params, ticket);
-        if params.is_queued() {
-            call.wait_in_queue().await?;
-        } else {
-            call.wait_for_own_release().await;
+        if !params.is_queued() {
+            let ticket = call.ticket.take();
+            call.contention = call.before_single_attempt(ticket).await;
+            call.start_next_attempt(false)?;
+            return Ok(call);
+        }
+        if call.join_queue() && call.start_or_continue_delay() {
+            // No attempt has been refused yet, so there is no release to watch for.
+            box_cold(call.wait(pending())).await?;
         }
         if !params.shared {
             call.back_off_for_other_processes().await?;
         }
-        if call.attempts.is_overdue(call.attempt_start) { Err(call.overdue_error()) } else { Ok(call) }
+        Ok(call)
     }
 
-    /// Returns the error for a call whose time has run out before it could make an attempt.
-    pub(crate) fn overdue_error(&self) -> Error {
-        let failed = self.ticket.known_refusal().unwrap_or_else(FailedRound::out_of_time);
-        FailedRound { attempts: 0, ..failed }.into_acquire_error(&self.params.resources)
+    /// Joins this lock manager's wait queue for the resources, and returns whether other calls are ahead.
+    pub(crate) fn join_queue(&mut self) -> bool {
+        self.params.is_queued() && self.ticket.join(self.attempt_start, self.attempts.node_timeout)
     }
 
-    /// Joins this lock manager's wait queue for the resources, and waits for the calls that are ahead.
-    async fn wait_in_queue(&mut self) -> Result<(), Error> {
-        let is_behind = self.ticket.join(self.attempt_start, self.attempts.node_timeout);
-        if is_behind && self.start_or_continue_delay() {
-            // No attempt has been refused yet, so there is no release to watch for.
-            box_cold(self.wait(pending())).await?;
-        }
-        Ok(())
-    }
-
-    /// Waits until the nodes have replied to this lock manager's release of the same resources, if one is in
-    /// flight. A call with a single attempt would otherwise be refused by a lock that was already released.
-    async fn wait_for_own_release(&mut self) {
-        if self.ticket.join_behind_release(self.attempt_start) {
-            let ticket = self.ticket.take();
+    /// Waits until an attempt that does not queue may start. Returns what is known about contention for the
+    /// names of `ticket`.
+    pub(crate) async fn before_single_attempt(&mut self, mut ticket: Ticket) -> Contention {
+        // If this lock manager's release of the same names is in flight, the attempt would be refused by a lock
+        // that was already released.
+        let mut now = self.attempt_start;
+        if ticket.join_behind_release(now) {
+            let ticket = ticket.take();
             box_cold(self.wait_briefly(self.attempts.node_timeout, ticket.wait_for_turn())).await;
+            now = self.nodes.now();
         }
+        if self.params.shared {
+            return Contention::default();
+        }
+        let (delay, contention) =
+            ticket.contention(|known| (known.backoff_before_first_attempt(now, true), *known));
+        if !delay.is_zero() {
+            box_cold(self.wait_briefly(delay, pending())).await;
+        }
+        contention
     }
 
     /// Delays the first attempt if this lock manager has just released the lock and other processes may be
     /// waiting for it.
     async fn back_off_for_other_processes(&mut self) -> Result<(), Error> {
-        let (attempt_start, is_single) = (self.attempt_start, !self.params.is_queued());
-        let (delay, mut contention) = self
-            .ticket
-            .contention(|known| (known.backoff_before_first_attempt(attempt_start, is_single), *known));
+        let now = self.attempt_start;
+        let (delay, mut contention) =
+            self.ticket.contention(|known| (known.backoff_before_first_attempt(now, false), *known));
         if !delay.is_zero() {
             if contention.expects_competitor() && self.start_or_continue_delay() {
                 let watch = ReleaseWatch::new(self.nodes, &self.params.resources, self.params.fenced);
                 box_cold(self.wait(watch.let_others_go_first(delay, &mut contention).map(|()| true))).await?;
             } else {
                 box_cold(self.wait_briefly(delay, pending())).await;
+                self.start_next_attempt(false)?;
             }
         }
         self.contention = contention;
@@ -204,77 +231,109 @@ impl<'a> Waiting<'a> {
     /// Rolls back a failed attempt, and waits until the next attempt is due.
     ///
     /// Returns the error for the caller if no further attempt is allowed.
-    pub(crate) async fn until_next_attempt(
-        &mut self,
-        rollback: Rollback,
-        failed: FailedRound,
-    ) -> Result<(), Error> {
-        let (nodes, now) = (self.nodes, self.nodes.now());
-        let next =
-            self.attempts.after_failure(&failed, self.attempt_start, now, &|max| nodes.random_delay(max));
+    pub(crate) async fn until_next_attempt(&mut self, attempt: FailedAttempt) -> Result<(), Error> {
+        let patience = self.attempts.patience(self.nodes.now());
+        let (rollback, failed) = attempt.explain(patience, self.attempt_start).await;
+        let token = rollback.token();
         if self.is_queueing_reader() {
-            self.ticket.reader_refused(now, self.attempts.node_timeout);
+            self.ticket.reader_refused();
         }
-        self.share_finding(&failed, now);
-        if failed.reason == FailureReason::Refused {
+        match self.after_failure(&failed, &self.params.resources, Some(rollback)).await? {
+            Some(holder) => self.until_free(&failed, holder, token).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Records an attempt on `keys` or a search that has failed, and finishes its rollback, if it has one.
+    ///
+    /// Returns `Some` if the call should now wait for a release, `None` if the next attempt is due, and the
+    /// error for the caller if no further attempt is allowed.
+    pub(crate) async fn after_failure(
+        &mut self,
+        failed: &FailedRound,
+        keys: &Resources,
+        rollback: Option<Rollback>,
+    ) -> Result<Option<Holder>, Error> {
+        let (nodes, now) = (self.nodes, self.nodes.now());
+        let (sign, next) =
+            self.attempts.after_failure(failed, self.attempt_start, now, &|max| nodes.random_delay(max));
+        self.record(failed, sign, next, now);
+        match next {
+            Next::WhenFree(holder) => return Ok(Some(holder)),
+            // The attempt was abandoned because the caller stopped polling it, so no node has to be waited for.
+            Next::Now => {}
+            // The call keeps its place in the queue, because it resolves the split vote for the calls behind it.
+            Next::RetrySplitVote(longest_delay) => {
+                self.until_released(rollback).await;
+                self.wait_briefly(nodes.random_delay(longest_delay), pending()).await;
+            }
+            Next::Never => {
+                self.hold_readers_back(Duration::ZERO).await;
+                self.ticket.step_aside();
+                self.evidence().refusal = self.explain_refusal(failed, keys, rollback).await;
+                return Err(self.error());
+            }
+        }
+        self.start_next_attempt(false).map(|()| None)
+    }
+
+    /// Adds a failure to the call's evidence and its backoff state, and shares it with the wait queue.
+    fn record(&mut self, failed: &FailedRound, sign: Sign, next: Next, now: Instant) {
+        self.evidence().record(failed, sign);
+        if self.params.is_queued() && !self.ticket.is_queued() {
+            // A reader or a search has passed its turn on, and now returns to its position.
+            self.ticket.join(now, self.attempts.node_timeout);
+        }
+        self.consult_queue(now);
+        let shared = || Arc::new(failed.clone());
+        match sign {
+            Sign::Held => self.ticket.set_finding(Finding::Held(Some(shared())), now),
+            Sign::Split => self.ticket.set_finding(Finding::Split(shared()), now),
+            Sign::Unavailable => self.ticket.set_finding(Finding::Unknown, now),
+            Sign::CutShort => {}
+        }
+        if let Sign::Held | Sign::Split = sign {
             let holder = if let Next::WhenFree(holder) = next { Some(holder) } else { None };
             self.contention.record_refusal(now - self.attempt_start, holder.filter(|_| self.was_notified));
             // The calls behind this one need not try now, because they would be refused too. If the attempt
             // had failed for lack of replies, a call with a longer timeout could still succeed.
             self.ticket.record_refusal(now, now - self.attempt_start);
-        }
-        let mut refusal = Refusal::default();
-        match next {
-            // The attempt was abandoned because the caller stopped polling it, so no node has to be waited for.
-            Next::Now => {
-                rollback.begin().await;
-                self.start_next_attempt(false);
+            if holder.is_none() {
+                self.ticket.record_final_attempt(self.attempt_start);
             }
-            Next::WhenFree(holder) => self.until_free(rollback, &failed, holder).await?,
-            Next::RetrySplitVote(longest_delay) => {
-                self.leave_and_roll_back(rollback).await;
-                self.wait_briefly(nodes.random_delay(longest_delay), pending()).await;
-            }
-            Next::Never => refusal = self.explain_refusal(rollback, &failed).await,
         }
-        // The call's timeout may have passed during the wait, because timers can fire late.
-        if next != Next::Never && !self.attempts.is_overdue(self.attempt_start) {
-            return Ok(());
-        }
-        refusal.is_held_locally = self.ticket.is_held(nodes.now());
-        // This matters only if the nodes refused the attempt. If the call has found no holder, the refusals
-        // came from competing attempts.
-        refusal.is_split_vote =
-            !(self.attempts.found_holder() || refusal.is_held_locally || refusal.non_expiring_key.is_some());
-        Err(self
-            .attempts
-            .failure_to_report(failed)
-            .into_acquire_error(&self.params.resources)
-            .with_refusal(refusal))
     }
 
-    /// Tells the other calls in the wait queue what a failed attempt has found.
-    ///
-    /// If the call's timeout cut the attempt short, the attempt shows nothing about the nodes. The call then
-    /// adopts the last refusal that another call has recorded, so that it reports the real reason for its
-    /// failure.
-    fn share_finding(&mut self, failed: &FailedRound, now: Instant) {
-        if failed.reason == FailureReason::Refused {
-            if self.attempts.found_holder() && self.ticket.is_queued() {
-                self.ticket.set_finding(Finding::Refused(Box::new(failed.clone())));
-            }
-        } else if self.attempts.time_left(now).is_zero() {
-            self.ticket.known_refusal().into_iter().for_each(|refusal| self.attempts.adopt_refusal(refusal));
-        } else if failed.is_certain {
-            self.ticket.set_finding(Finding::Unknown);
+    /// Adds to the evidence that other calls of this lock manager have held the lock, or found it held.
+    fn consult_queue(&mut self, now: Instant) {
+        let held_locally = || self.ticket.is_held(now).then(FailedRound::known_to_be_held);
+        if let Some(refusal) = self.ticket.refusal_since(self.start).or_else(held_locally) {
+            self.evidence().record_holder(refusal);
         }
+    }
+
+    fn evidence(&mut self) -> &mut Evidence {
+        self.evidence.get_or_insert_default()
+    }
+
+    /// Returns the error with which the call gives up.
+    fn error(&mut self) -> Error {
+        let now = self.nodes.now();
+        self.consult_queue(now);
+        let mut evidence = mem::take(self.evidence());
+        evidence.refusal.is_held_locally = self.ticket.is_held(now);
+        self.nodes
+            .iter()
+            .filter_map(|node| node.known_failure())
+            .for_each(|reply| evidence.record_reply(&reply));
+        evidence.into_error(&self.params.resources, self.attempts.made)
     }
 
     /// Records that the call has acquired the lock in an attempt that `took` this long. Returns the call's
     /// ticket, which the lock keeps so that the calls behind it wait for its release.
     pub(crate) fn record_acquired(&mut self, took: Duration) -> Ticket {
         if self.is_queueing_reader() {
-            self.ticket.reader_admitted();
+            self.ticket.reader_admitted(self.attempt_start);
         }
         // Readers do not take turns, so a call that is a reader or has waited for readers learns nothing
         // about contention.
@@ -304,9 +363,10 @@ impl<'a> Waiting<'a> {
     /// `released` waits for a release notification, and is polled only while the call is first in the queue.
     /// It resolves to `false` if the nodes cannot send notifications.
     ///
-    /// Returns an error if the call has run out of time in the queue, and a final attempt would be pointless.
+    /// Returns an error if the call has run out of time, or if another call has just made a final attempt.
     pub(crate) async fn wait(&mut self, released: impl Future<Output = bool> + Send) -> Result<(), Error> {
         let (nodes, mut released) = (self.nodes, pin!(released.fuse()));
+        let mut is_final = false;
         let was_notified = loop {
             let now = nodes.now();
             let position = self.ticket.advance(now, self.attempts.longest_delay);
@@ -314,12 +374,14 @@ impl<'a> Waiting<'a> {
             if is_behind && let Some(took) = self.ticket.attempt_time() {
                 self.attempts.record_duration(took);
             }
-            let pause = self.attempts.pause(position, now, &|max| nodes.random_delay(max));
-            let Pause::Wait(until) = pause else {
-                if is_behind {
-                    self.skip_final_attempt(now)?;
+            let until = match self.attempts.pause(position, now, &|max| nodes.random_delay(max)) {
+                Pause::Wait(until) => until,
+                Pause::AttemptNow if !is_final => break false,
+                Pause::AttemptNow | Pause::FinalAttempt => {
+                    is_final = true;
+                    let Some(until) = self.before_final_attempt(now, is_behind)? else { break false };
+                    until
                 }
-                break false;
             };
             let turn = pin!(within(&**nodes.runtime(), until - now, self.ticket.wait_for_turn()));
             if position != Position::First {
@@ -332,19 +394,29 @@ impl<'a> Waiting<'a> {
                 Either::Right(_) => {}
             }
         };
-        self.start_next_attempt(was_notified);
-        Ok(())
+        self.start_next_attempt(was_notified)
     }
 
-    /// Fails with the queue's last known refusal if another call has just made a final attempt. This keeps
-    /// many calls that time out together from overloading the nodes.
-    fn skip_final_attempt(&self, now: Instant) -> Result<(), Error> {
-        let Some(known) = self.ticket.instead_of_final_attempt(now, self.attempts.node_timeout) else {
-            return Ok(());
+    /// Lets a queued call without retries rely on another call's final attempt, so that many calls that time
+    /// out together do not overload the nodes.
+    ///
+    /// Returns `None` if the call must make its own attempt. If no holder has been seen and another call is
+    /// resolving a split vote, returns the time at which to ask again.
+    fn before_final_attempt(&mut self, now: Instant, is_behind: bool) -> Result<Option<Instant>, Error> {
+        let time_left = self.attempts.time_left(now);
+        let (failed, sign) = match self.ticket.instead_of_final_attempt(now, self.attempts.node_timeout) {
+            Finding::Split(_) if !is_behind => return Ok(None),
+            Finding::Split(_) if !time_left.is_zero() && self.ticket.refusal_since(self.start).is_none() => {
+                return Ok(Some(now + self.attempts.longest_delay.max(MIN_TIMEOUT).min(time_left)));
+            }
+            Finding::Split(split) => (Arc::unwrap_or_clone(split), Sign::Split),
+            finding => match finding.as_refusal() {
+                Some(refusal) => (refusal, Sign::Held),
+                None => return Ok(None),
+            },
         };
-        let error =
-            FailedRound { attempts: self.attempts.made, ..known }.into_acquire_error(&self.params.resources);
-        Err(error.with_refusal(Refusal { is_held_locally: self.ticket.is_held(now), ..Refusal::default() }))
+        self.evidence().record(&failed, sign);
+        Err(self.error())
     }
 
     /// Waits for `event` for at most `longest`, without using up a retry. The wait takes at most half of the
@@ -352,25 +424,25 @@ impl<'a> Waiting<'a> {
     async fn wait_briefly(&mut self, longest: Duration, event: impl Future<Output = ()> + Send) {
         within(&**self.nodes.runtime(), longest.min(self.attempts.time_left(self.nodes.now()) / 2), event)
             .await;
-        self.start_next_attempt(false);
     }
 
     /// Marks the start of the next attempt, and tells the calls behind this one how long to wait for its result.
-    fn start_next_attempt(&mut self, was_notified: bool) {
+    ///
+    /// Every wait ends here. Returns an error if the call's timeout has passed in the meantime, because a timer
+    /// fired late or the process was paused.
+    fn start_next_attempt(&mut self, was_notified: bool) -> Result<(), Error> {
         (self.attempt_start, self.was_notified) = (self.nodes.now(), was_notified);
+        if self.attempts.is_overdue(self.attempt_start) {
+            return Err(self.error());
+        }
         self.ticket.block_others_until(self.attempt_start + self.attempts.node_timeout + GRACE);
+        Ok(())
     }
 
     /// Waits for a release notification or for the end of the retry delay. `holder` is what the failed
-    /// attempt showed about the lock's holder.
-    async fn until_free(
-        &mut self,
-        rollback: Rollback,
-        failed: &FailedRound,
-        holder: Holder,
-    ) -> Result<(), Error> {
-        let (nodes, params, token) = (self.nodes, self.params, rollback.token());
-        rollback.begin().await;
+    /// attempt showed about the lock's holder, and `token` is that attempt's lock token.
+    async fn until_free(&mut self, failed: &FailedRound, holder: Holder, token: Token) -> Result<(), Error> {
+        let (nodes, params) = (self.nodes, self.params);
         let refused = failed.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
         // For each refusal, this records whether readers hold the key, or `None` if the node did not say.
         let readers: Vec<_> = refused.map(|reply| reply.holder.map(HolderPrefix::is_shared)).collect();
@@ -408,23 +480,30 @@ impl<'a> Waiting<'a> {
         Ok(())
     }
 
-    /// Rolls back the call's last attempt, and finds out who holds the lock for the error message.
+    /// Finishes the rollback of the call's last attempt, and finds out who holds the lock for the error message.
     ///
     /// Reading the holder costs another request, so it is done only if the call has retried, has a note or
     /// has a `min_hold`. A periodic job must find out if a key without an expiry blocks all of its runs.
-    async fn explain_refusal(&mut self, rollback: Rollback, failed: &FailedRound) -> Refusal {
+    async fn explain_refusal(
+        &mut self,
+        failed: &FailedRound,
+        keys: &Resources,
+        rollback: Option<Rollback>,
+    ) -> Refusal {
         let (nodes, params) = (self.nodes, self.params);
         let wants_details = params.note.is_some() || params.hold.min.is_some() || self.attempts.made > 1;
         let should_inspect = failed.reason == FailureReason::Refused && wants_details;
         let timeout = nodes.timeout(params.ttl).min(self.attempts.time_left(nodes.now()));
         let replies = if should_inspect { &failed.replies[..] } else { &[] };
-        let why = why_refused(nodes, &params.resources, replies, params.note.is_some(), timeout);
-        join(self.leave_and_roll_back(rollback), why).await.1
+        let why = why_refused(nodes, keys, replies, params.note.is_some(), timeout);
+        let refusal = join(self.until_released(rollback), why).await.1;
+        // A search was refused by all of its names, and not only by the name that it has read.
+        Refusal { held_key: refusal.held_key.filter(|_| *keys == params.resources), ..refusal }
     }
 
-    /// Leaves the wait queue, and waits until the nodes have removed the keys of a failed attempt.
-    async fn leave_and_roll_back(&mut self, rollback: Rollback) {
-        let settled = self.ticket.take().release_and_pass_turn(rollback.until_released(self.nodes));
-        within(&**self.nodes.runtime(), self.attempts.time_left(self.nodes.now()), settled).await;
+    /// Waits until the nodes have removed the keys of a failed attempt, or the call's time has run out.
+    pub(crate) async fn until_released(&mut self, rollback: Option<Rollback>) {
+        let released = OptionFuture::from(rollback.map(|rollback| rollback.until_released(self.nodes)));
+        within(&**self.nodes.runtime(), self.attempts.time_left(self.nodes.now()), released).await;
     }
 }

@@ -113,6 +113,7 @@ mod in_memory {
     mod min_hold;
     pub(crate) mod notes;
     pub(crate) mod odd_nodes;
+    mod outages;
     mod overload;
     mod panics;
     pub(crate) mod queue;
@@ -131,6 +132,7 @@ mod in_memory {
 mod stress {
     mod chaos;
     mod fencing;
+    mod promises;
     mod simulation;
 }
 

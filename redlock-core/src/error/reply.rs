@@ -106,6 +106,12 @@ impl From<ReleaseReply> for NodeOutcome {
     }
 }
 
+/// Returns the highest number of nodes whose refusals name the same holder.
+pub(crate) fn most_refusals_by_one_holder(replies: &[NodeReply]) -> usize {
+    let holders = || replies.iter().filter_map(|reply| reply.holder);
+    holders().map(|holder| holders().filter(|other| *other == holder).count()).max().unwrap_or(0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -7,10 +7,11 @@ use std::{sync::Arc, time::Duration};
 
 use crate::{
     acquire_params::AcquireParams,
-    error::{Error, FailedRound},
+    error::Error,
     lock::Lock,
     manager::Manager,
-    round::{AcquireRound, Bounds, Rollback, SuccessfulRound, nodes::Nodes},
+    resources::Resources,
+    round::{AcquireRound, Bounds, SuccessfulRound, nodes::Nodes, rollback::FailedAttempt},
     runtime::box_cold,
     waiting::Waiting,
 };
@@ -21,12 +22,8 @@ pub(crate) async fn acquire(manager: &Manager, params: &AcquireParams) -> Result
     // cancelled, its keys are therefore released before the next call in the queue gets its turn.
     let mut waiting = Waiting::for_turn(manager, params).await?;
     loop {
-        // If an earlier unlock failed, this manager's own keys may still block the attempt, so release them
-        // first.
-        for release in manager.nodes.releases_ahead_of(&params.resources) {
-            release.start().await;
-        }
-        match attempt(&manager.nodes, params, waiting.begin_attempt()).await {
+        manager.nodes.release_leftovers(&params.resources).await;
+        match attempt(&manager.nodes, params, &params.resources, waiting.begin_attempt()).await {
             Ok(won) => {
                 let ticket = waiting.record_acquired(won.took);
                 let lock = Lock::new(&manager.nodes, won, params.ttl, &params.hold, ticket);
@@ -34,24 +31,24 @@ pub(crate) async fn acquire(manager: &Manager, params: &AcquireParams) -> Result
                 waiting.hold_readers_back(Duration::ZERO).await;
                 return Ok(lock.with_earlier_attempts(waiting.attempts.made - 1).with_note_sent().await);
             }
-            Err((rollback, failed)) => box_cold(waiting.until_next_attempt(rollback, failed)).await?,
+            Err(failed) => box_cold(waiting.until_next_attempt(failed)).await?,
         }
     }
 }
 
-/// Makes one attempt to acquire the lock. If the attempt fails, returns the rollback that removes its keys,
-/// together with the reason for the failure.
-async fn attempt(
+/// Makes one attempt to acquire the lock on `keys`.
+pub(super) async fn attempt(
     nodes: &Arc<Nodes>,
     params: &AcquireParams,
+    keys: &Resources,
     bounds: Bounds,
-) -> Result<SuccessfulRound, (Rollback, FailedRound)> {
+) -> Result<SuccessfulRound, FailedAttempt> {
     // 1. Read the clock before sending any request. The lock is valid from this instant for its TTL, minus
     // the allowance for clock drift.
     let start = nodes.now();
     let valid_until = start + params.hold.cap_validity(nodes.drift().validity(params.key_ttl));
     // 2. Send the request to all nodes concurrently, with a lock token that is unique to this attempt.
-    let mut round = AcquireRound::new(nodes, params.claim(nodes), params.fenced, bounds);
+    let mut round = AcquireRound::new(nodes, params.claim(nodes, keys), params.fenced, bounds);
     // 3. and 4. The attempt succeeds if a majority grants the lock before its validity ends. For a fenced
     // lock, the nodes must also agree on a fencing token.
     if round.has_majority_before(valid_until).await {

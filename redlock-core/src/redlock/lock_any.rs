@@ -10,87 +10,59 @@
 //! * A call passes the turn on as soon as it has picked a name, so several free names are acquired
 //!   concurrently. If its attempt fails, the call looks for another free name, and returns to its position in
 //!   the queue if there is none.
+//!
+//! One *search* tries each name that may be free once. Retries, split votes and the final error are left to
+//! the call's [`Waiting`], which treats a failed search like one failed attempt.
 
-use std::{
-    cmp::Reverse,
-    future::ready,
-    time::{Duration, Instant},
-};
+use std::{cmp::Reverse, future::ready, time::Duration};
 
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use rand::{RngExt as _, seq::SliceRandom as _};
 
 use crate::{
     acquire_params::AcquireParams,
-    backend::inspect::KeyState,
-    error::{Error, FailedRound},
+    backend::{BackendError, BackendErrorKind, inspect::KeyState},
+    error::{Error, FailedRound, reply::NodeOutcome},
     lock::Lock,
     manager::Manager,
     queue::{Finding, GRACE, Ticket, reservations::Reservation},
-    redlock::acquire::acquire,
+    redlock::acquire::attempt,
     resources::Resources,
     round::inspection::Inspection,
-    rules::{backoff::Contention, quorum::quorum},
-    settings::MIN_TIMEOUT,
-    waiting::{Waiting, attempts::Attempts, release_watch::ReleaseWatch},
+    rules::{
+        backoff::Contention,
+        quorum::{FailureReason, quorum},
+    },
+    waiting::{Waiting, release_watch::ReleaseWatch},
 };
 
-/// Tries the names until the call acquires one of them or runs out of retries.
+/// Searches until the call acquires one of the names, or runs out of retries or time.
 pub(crate) async fn acquire_any(manager: &Manager, params: &AcquireParams) -> Result<Lock, Error> {
-    let nodes = &manager.nodes;
     let ticket = manager.waiters.ticket(&params.resources, params.fenced).for_any_name();
-    let mut waiting = Waiting::new(nodes, params, ticket);
-    let Attempts { node_timeout, deadline, .. } = waiting.attempts;
-    let mut search = Search { manager, params, node_timeout, deadline, attempts: 0 };
+    let mut waiting = Waiting::new(&manager.nodes, params, ticket);
+    let search = Search { manager, params, node_timeout: waiting.attempts.node_timeout };
     let mut first = None;
-    let is_behind = params.is_queued() && waiting.ticket.join(waiting.attempt_start, node_timeout);
+    let is_behind = waiting.join_queue();
     if is_behind && waiting.start_or_continue_delay() {
-        waiting.wait(search.until_one_is_free(&mut first)).await?;
-        if waiting.attempts.is_overdue(waiting.attempt_start) {
-            return Err(waiting.overdue_error());
-        }
+        waiting.wait(search.until_one_is_free(&mut first, Contention::default())).await?;
     } else if !is_behind && params.retry.allows_attempt_after(1) {
         // Guess only if a second attempt is allowed. A call with a single attempt first checks which names
         // are free.
         first = search.guess();
     }
-    let mut searches: u32 = 0;
     loop {
-        let error = match search.run(first.take(), &mut waiting.ticket).await {
-            Err(error @ (Error::Contended(_) | Error::NoQuorum(_))) => error,
-            decided => return decided,
+        let Failure { round, name } = match search.run(first.take(), &mut waiting).await {
+            Ok(lock) => return Ok(lock),
+            Err(failure) => failure,
         };
-        let (are_held, now) = (matches!(error, Error::Contended(_)), nodes.now());
-        if params.is_queued() && !waiting.ticket.is_queued() {
-            waiting.ticket.join(now, node_timeout);
-        }
-        if are_held {
-            waiting.attempts.record_duration(now - waiting.attempt_start);
-            waiting.ticket.record_refusal(now, now - waiting.attempt_start);
-            waiting.ticket.set_finding(Finding::Held);
-        } else if search.is_out_of_time() && waiting.ticket.known_refusal().is_some() {
-            // The call's deadline cut the search short, so the missing replies do not mean that nodes are
-            // down. Report what the queue last found, which is that all names are held.
-            return Err(search.all_held_error());
-        } else {
-            waiting.ticket.set_finding(Finding::Unknown);
-        }
-        // A search that finds every name held makes no attempt, but it still counts towards `max_attempts`.
-        searches = searches.saturating_add(1);
-        if !params.retry.allows_attempt_after(searches.max(search.attempts))
-            || !waiting.start_or_continue_delay()
-        {
-            return Err(error);
-        }
-        waiting.attempts.delays.grow(true);
-        // Wait for a notification only if the names are held. If the search failed because too few nodes
-        // replied, the names may already be free, and immediate notifications would cause a busy loop.
-        let waited = waiting.wait(async { are_held && search.until_one_is_free(&mut first).await }).await;
-        if let Err(known_refusal) = waited {
-            return Err(if are_held { error } else { known_refusal });
-        }
-        if search.is_out_of_time() {
-            return Err(error);
+        if waiting.after_failure(&round, name.as_ref().unwrap_or(&params.resources), None).await?.is_some() {
+            waiting.attempts.delays.grow(true);
+            // Wait for a notification only if the names are held. If the search failed because too few nodes
+            // replied, the names may already be free, and immediate notifications would cause a busy loop.
+            let (are_held, contention) = (round.reason == FailureReason::Refused, waiting.contention);
+            waiting
+                .wait(async { are_held && search.until_one_is_free(&mut first, contention).await })
+                .await?;
         }
     }
 }
@@ -102,16 +74,42 @@ struct Candidate<'a> {
     _reservation: Option<Reservation<'a>>,
 }
 
-/// The state of one call's search for a free name.
+/// The reason why a search has failed.
+struct Failure {
+    round: FailedRound,
+    /// The name that was tried, or `None` if the reason was found without an attempt.
+    name: Option<Resources>,
+}
+
+impl Failure {
+    fn without_attempt(round: FailedRound) -> Self {
+        Self { round, name: None }
+    }
+
+    /// Ranks a failure by how well it explains the whole search.
+    ///
+    /// An outage affects all names. A name with a split vote may be free, which matters more than a name that
+    /// is held. A name may also be rejected, for example because its key has another Redis type, and the call
+    /// should then still wait for the other names.
+    ///
+    /// Among equal failures, the lowest name wins. Consecutive searches then report the same split vote, so
+    /// that the call can see whether its keys stay.
+    fn rank(&self) -> (u8, Reverse<Option<&[String]>>) {
+        let rank = match self.round.reason {
+            FailureReason::NoQuorum => 3,
+            FailureReason::Refused => 1 + u8::from(self.round.may_be_split()),
+            FailureReason::Rejected => 0,
+        };
+        (rank, Reverse(self.name.as_ref().map(Resources::as_slice)))
+    }
+}
+
+/// One call's search for a free name.
 struct Search<'a> {
     manager: &'a Manager,
     params: &'a AcquireParams,
     /// How long a node may take to reply.
     node_timeout: Duration,
-    /// The time by which the call must return, if it has an acquire timeout.
-    deadline: Option<Instant>,
-    /// How many attempts the call has made.
-    attempts: u32,
 }
 
 /// The result of reading the state of all names from the nodes.
@@ -120,6 +118,9 @@ struct FreeNames {
     free: Vec<Resources>,
     /// Whether a quorum of the nodes replied. If not, only attempts can show whether the names are held.
     is_reliable: bool,
+    /// The error to report if the nodes were too slow to reply. `free` then has only one name, because trying
+    /// thousands of names one by one would take even longer.
+    timed_out: Option<FailedRound>,
 }
 
 impl<'a> Search<'a> {
@@ -144,13 +145,13 @@ impl<'a> Search<'a> {
 
     /// Waits for a release notification for any of the names, reserves that name, and stores it in `found`.
     /// Returns `false` if too few nodes can send notifications.
-    async fn until_one_is_free(&self, found: &mut Option<Candidate<'a>>) -> bool {
+    async fn until_one_is_free(&self, found: &mut Option<Candidate<'a>>, contention: Contention) -> bool {
         let nodes = &self.manager.nodes;
         let until_free = |name: Resources| async move {
             let watch = ReleaseWatch::new(nodes, &name, self.params.fenced);
             // With many names, some holder is always extending its lock, so a change to a key does not imply
             // a release. Passing `false` makes the nodes verify that the key is gone.
-            while watch.until_free(&[], &mut Contention::default(), false).await {
+            while watch.until_free(&[], &mut contention.clone(), false).await {
                 if let Some(candidate) = self.reserve(name.clone()) {
                     return Some(candidate);
                 }
@@ -170,126 +171,110 @@ impl<'a> Search<'a> {
     /// The search starts with `first`, or with a name from the queue's shared list of free names. If that
     /// attempt fails, the search reads the state of all names from the nodes, and tries each name that may be
     /// free.
-    async fn run(&mut self, mut first: Option<Candidate<'a>>, ticket: &mut Ticket) -> Result<Lock, Error> {
-        let mut inspected = None;
-        if first.is_none() && ticket.is_queued() {
-            first = self.take_listed_name(ticket);
+    async fn run(&self, first: Option<Candidate<'a>>, waiting: &mut Waiting<'_>) -> Result<Lock, Failure> {
+        let first = first.or_else(|| self.take_listed_name(&waiting.ticket));
+        let (mut failure, tried) = (None, first.as_ref().map(|candidate| candidate.name.clone()));
+        if let Some(candidate) = first
+            && let Some(lock) = self.try_one(candidate, waiting, &mut failure).await
+        {
+            return Ok(lock);
         }
-        if first.is_none() && ticket.is_queued() {
-            match self.inspect().await {
-                FreeNames { free, is_reliable: true } => {
-                    ticket.free_names(|listed| *listed = free);
-                    first = Some(self.take_listed_name(ticket).ok_or_else(|| self.all_held_error())?);
-                }
-                unreliable => inspected = Some(unreliable),
+        if self.may_continue(waiting, failure.as_ref()) {
+            let FreeNames { free, is_reliable, timed_out } = self.inspect(waiting).await;
+            if is_reliable && waiting.ticket.is_queued() {
+                waiting.ticket.free_names(|listed| listed.clone_from(&free));
             }
-        }
-        let (mut last_error, mut tried) = (None, None);
-        if let Some(candidate) = first {
-            ticket.step_aside();
-            tried = Some(candidate.name.clone());
-            if let Some(lock) = self.try_one(candidate, &mut last_error).await? {
-                return Ok(lock);
-            }
-            // The attempt failed, so other clients are acquiring names too, and the shared list of free names
-            // is out of date.
-            ticket.free_names(Vec::clear);
-        }
-        if last_error.is_none() || self.may_continue() {
-            let FreeNames { free, is_reliable } = match inspected {
-                Some(inspected) => inspected,
-                None => self.inspect().await,
+            let candidate = |name| {
+                if is_reliable { self.reserve(name) } else { Some(Candidate { name, _reservation: None }) }
             };
-            for name in free.into_iter().rev().filter(|name| Some(name) != tried.as_ref()) {
-                if last_error.is_some() && !self.may_continue() {
-                    break;
-                }
-                let candidate = if is_reliable {
-                    self.reserve(name)
-                } else {
-                    Some(Candidate { name, _reservation: None })
-                };
-                if let Some(candidate) = candidate
-                    && let Some(lock) = self.try_one(candidate, &mut last_error).await?
-                {
+            let mut untried = free.into_iter().rev().filter(|name| Some(name) != tried.as_ref());
+            while self.may_continue(waiting, failure.as_ref())
+                && let Some(candidate) = untried.by_ref().find_map(candidate)
+            {
+                if let Some(lock) = self.try_one(candidate, waiting, &mut failure).await {
                     return Ok(lock);
                 }
             }
+            // The other names may be free, so a refusal of this name must not become the call's error.
+            if let Some(timed_out) = timed_out.filter(|_| self.may_continue(waiting, failure.as_ref())) {
+                return Err(Failure::without_attempt(timed_out));
+            }
         }
-        Err(last_error.unwrap_or_else(|| self.all_held_error()))
+        Err(failure.unwrap_or_else(|| Failure::without_attempt(FailedRound::known_to_be_held())))
     }
 
     /// Takes names from the queue's shared list of free names until one of them can be reserved.
     fn take_listed_name(&self, ticket: &Ticket) -> Option<Candidate<'a>> {
-        std::iter::from_fn(|| ticket.free_names(Vec::pop)).find_map(|name| self.reserve(name))
+        let next = || ticket.is_queued().then(|| ticket.free_names(Vec::pop)).flatten();
+        std::iter::from_fn(next).find_map(|name| self.reserve(name))
     }
 
-    /// Returns whether the call's deadline and its limit on attempts allow another attempt.
-    fn may_continue(&self) -> bool {
-        !self.is_out_of_time() && self.params.retry.allows_attempt_after(self.attempts)
+    /// Returns whether the search may try another name after its most significant `failure` so far.
+    fn may_continue(&self, Waiting { attempts, .. }: &Waiting<'_>, failure: Option<&Failure>) -> bool {
+        failure.is_none_or(|failure| {
+            failure.round.reason != FailureReason::NoQuorum
+                && attempts.allows_attempt()
+                && !attempts.is_overdue(self.manager.nodes.now())
+        })
     }
 
-    fn is_out_of_time(&self) -> bool {
-        self.time_left().is_some_and(|left| left.is_zero())
-    }
-
-    /// Returns the time until the deadline, or `None` if the call has no deadline.
-    fn time_left(&self) -> Option<Duration> {
-        self.deadline.map(|deadline| deadline.saturating_duration_since(self.manager.nodes.now()))
-    }
-
-    /// Returns the error for a search that found every name held without making an attempt.
-    fn all_held_error(&self) -> Error {
-        FailedRound { attempts: self.attempts, ..FailedRound::known_to_be_held() }
-            .into_acquire_error(&self.params.resources)
-    }
-
-    /// Tries to acquire one name. If the attempt fails but another name may still succeed, stores the error
-    /// in `last_error` and returns `Ok(None)`.
+    /// Makes one attempt to acquire a name. If the attempt fails, keeps the more significant of its failure
+    /// and the earlier `failure`.
     async fn try_one(
-        &mut self,
-        candidate: Candidate<'_>,
-        last_error: &mut Option<Error>,
-    ) -> Result<Option<Lock>, Error> {
-        let now = self.manager.nodes.now();
-        if self.deadline.is_some_and(|deadline| now.saturating_duration_since(deadline) >= MIN_TIMEOUT) {
-            let failed = FailedRound { attempts: self.attempts, ..FailedRound::out_of_time() };
-            return Err(last_error
-                .take()
-                .unwrap_or_else(|| failed.into_acquire_error(&self.params.resources)));
+        &self,
+        Candidate { name, _reservation }: Candidate<'_>,
+        waiting: &mut Waiting<'_>,
+        failure: &mut Option<Failure>,
+    ) -> Option<Lock> {
+        let (Manager { nodes, waiters, .. }, params) = (self.manager, self.params);
+        // A name is free, so the calls behind this one must no longer report that all names are held.
+        waiting.ticket.set_finding(Finding::Unknown, nodes.now());
+        waiting.ticket.step_aside();
+        let mut ticket = waiters.ticket(&name, params.fenced);
+        let mut contention = waiting.before_single_attempt(ticket.take()).await;
+        nodes.release_leftovers(&name).await;
+        let start = nodes.now();
+        if waiting.attempts.is_overdue(start) {
+            failure.get_or_insert(Failure::without_attempt(FailedRound::out_of_time()));
+            return None;
         }
-        let error = match acquire(
-            self.manager,
-            &self.params.for_one_name(&candidate.name, self.attempts, self.time_left()),
-        )
-        .await
-        {
-            Ok(lock) => return Ok(Some(lock.with_earlier_attempts(self.attempts))),
-            Err(error) => error.for_all_candidates(&self.params.resources, self.attempts),
-        };
-        self.attempts = error.report().map_or(self.attempts, |report| report.attempts);
-        match (&*last_error, &error) {
-            // A name may be rejected permanently, for example because its key has another Redis type. Keep
-            // the earlier `Contended` error, so that the call still waits for the names that are held.
-            (Some(Error::Contended(_)), Error::Rejected(_)) => {}
-            (_, Error::Contended(_) | Error::Rejected(_)) => *last_error = Some(error),
-            _ => return Err(error),
+        match attempt(nodes, params, &name, waiting.attempts.begin(start)).await {
+            Ok(won) => {
+                contention.record_acquired(won.took);
+                ticket.record_acquisition(contention, won.took);
+                let lock = Lock::new(nodes, won, params.ttl, &params.hold, ticket);
+                Some(lock.with_earlier_attempts(waiting.attempts.made - 1).with_note_sent().await)
+            }
+            Err(failed) => {
+                let (rollback, round) = failed.explain(waiting.attempts.patience(nodes.now()), start).await;
+                // Other clients are acquiring names too, so the shared list of free names is out of date.
+                waiting.ticket.free_names(Vec::clear);
+                waiting.until_released(Some(rollback)).await;
+                let latest = Failure { round, name: Some(name) };
+                if failure.as_ref().is_none_or(|earlier| latest.rank() > earlier.rank()) {
+                    *failure = Some(latest);
+                }
+                None
+            }
         }
-        Ok(None)
     }
 
     /// Reads the state of all names, and returns as soon as a quorum of the nodes has replied. Names that are
     /// held on equally many nodes are shuffled, so that different processes try different names.
-    async fn inspect(&self) -> FreeNames {
+    async fn inspect(&self, waiting: &mut Waiting<'_>) -> FreeNames {
         let (nodes, names, quorum) =
             (&self.manager.nodes, &self.params.resources, quorum(self.manager.nodes.len()));
-        let timeout = self.time_left().map_or(self.node_timeout, |left| left.min(self.node_timeout));
+        let timeout = self.node_timeout.min(waiting.attempts.time_left(nodes.now()));
         let mut inspection = Inspection::new(nodes, names, timeout);
         (0..nodes.len()).for_each(|node| inspection.add(node, false));
         let (mut held, mut replied) = (vec![0; names.iter().len()], 0);
+        let mut missing: Vec<_> = (0..nodes.len()).collect();
         while replied < quorum
-            && let Some((_, states)) = inspection.next().await
+            && let Some((node, states)) = inspection.next().await
         {
+            if !states.as_ref().is_err_and(|error| error.kind() == BackendErrorKind::Indeterminate) {
+                missing.retain(|other| *other != node);
+            }
             let states = states.unwrap_or_default();
             replied += usize::from(!states.is_empty());
             for (held, state) in held.iter_mut().zip(&states) {
@@ -299,10 +284,17 @@ impl<'a> Search<'a> {
         let mut free: Vec<_> = held.into_iter().zip(names).filter(|(held, _)| *held < quorum).collect();
         nodes.with_entropy(|rng| free.shuffle(rng));
         free.sort_by_key(|(held, _)| Reverse(*held));
-        FreeNames {
-            free: free.into_iter().map(|(_, name)| name.into()).collect(),
-            is_reliable: replied >= quorum,
-        }
+        let timed_out = (nodes.len() - missing.len() < quorum).then(|| {
+            free.drain(..free.len().saturating_sub(1));
+            let timed_out =
+                |node| nodes.get(node).reply(NodeOutcome::Failed(BackendError::timed_out(timeout)));
+            FailedRound {
+                replies: missing.into_iter().map(timed_out).collect(),
+                ..FailedRound::out_of_time()
+            }
+        });
+        let free = free.into_iter().map(|(_, name)| name.into()).collect();
+        FreeNames { free, is_reliable: replied >= quorum, timed_out }
     }
 }
 

@@ -69,6 +69,7 @@ pub(crate) async fn why_refused(
     let refused = replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
     let mut inspection = Inspection::new(nodes, resources, timeout);
     refused.for_each(|reply| inspection.add(reply.node, notes));
+    let key = |position: usize| resources.as_slice().get(position).cloned();
     let (mut refusal, mut without_expiry) = (Refusal::default(), Vec::new());
     while refusal.holder.is_none()
         && let Some((_, states)) = inspection.next().await
@@ -76,10 +77,14 @@ pub(crate) async fn why_refused(
         let states = states.unwrap_or_default();
         let never_expires = |state: &KeyState| matches!(state, KeyState::Held { remaining: None, .. });
         without_expiry.extend(states.iter().position(never_expires));
-        refusal.held_key =
-            refusal.held_key.or_else(|| states.iter().position(|state| *state != KeyState::Free));
+        refusal.held_key = refusal
+            .held_key
+            .or_else(|| states.iter().position(|state| *state != KeyState::Free).and_then(key));
         refusal.holder = Holder::first_with_note(states);
     }
     let blocks_forever = nodes.len() - without_expiry.len() < quorum(nodes.len());
-    Refusal { non_expiring_key: without_expiry.first().copied().filter(|_| blocks_forever), ..refusal }
+    Refusal {
+        non_expiring_key: without_expiry.first().copied().filter(|_| blocks_forever).and_then(key),
+        ..refusal
+    }
 }

@@ -41,7 +41,7 @@ pub(crate) async fn extend(
     let timeout = nodes.timeout(ttl).min(timeout).min(deadline.saturating_duration_since(start));
     let mut fan_out = nodes.extend_all(claim, fence, ttl, timeout);
     let mut votes = Votes::new(nodes);
-    let succeeded = votes.collect(&mut fan_out, Some(deadline), || Patience::Holder).await;
+    let succeeded = votes.collect(&mut fan_out, Some(deadline), Patience::Holder).await;
     if succeeded {
         fan_out.restore_where_refused();
     }
@@ -70,7 +70,7 @@ pub(crate) async fn extend(
 pub(crate) async fn release(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> Result<bool, FailedRound> {
     let mut fan_out = nodes.release_all(claim);
     let mut votes = Votes::new(nodes);
-    if votes.collect(&mut fan_out, None, || Patience::Holder).await {
+    if votes.collect(&mut fan_out, None, Patience::Holder).await {
         nodes.telemetry().round_decided(Verb::Release, &claim.token, None, votes.tally());
         return Ok(true);
     }
@@ -87,7 +87,7 @@ pub(crate) async fn release(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> Result<bo
 pub(crate) async fn shorten(nodes: &Arc<Nodes>, claim: &Arc<Claim>, remaining: Duration) -> bool {
     let mut fan_out = nodes.shorten_all(claim, nodes.drift().ttl_for(remaining, claim.ledger.ttl()));
     let mut votes = Votes::new(nodes);
-    let succeeded = votes.collect(&mut fan_out, None, || Patience::Holder).await;
+    let succeeded = votes.collect(&mut fan_out, None, Patience::Holder).await;
     let failure = (!succeeded).then(|| votes.tally().failure_reason());
     nodes.telemetry().round_decided(Verb::Shorten, &claim.token, failure, votes.tally());
     // Writing the note again makes it expire together with the keys.

@@ -273,19 +273,17 @@ impl Nodes {
         self.fan_out(Some(nodes), claim, Action::Release, self.timeout(claim.ledger.ttl())).run_on_drop()
     }
 
-    /// Returns the pending releases that must be sent before an attempt to acquire these resources.
+    /// Sends the pending releases that must precede an attempt to acquire these resources.
     ///
     /// After a failed unlock, this manager's own keys are still on the nodes. The nodes would refuse the new
     /// attempt until the reaper retries the release.
-    pub(crate) fn releases_ahead_of(&self, resources: &Resources) -> Vec<FanOut> {
-        let mut releases = Vec::new();
+    pub(crate) async fn release_leftovers(&self, resources: &Resources) {
         for node in self.iter() {
             for claim in node.cleanup.blocking(resources) {
                 let timeout = self.timeout(claim.ledger.ttl());
-                releases.push(self.fan_out(Some(vec![node.position]), &claim, Action::RetryRelease, timeout));
+                self.fan_out(Some(vec![node.position]), &claim, Action::RetryRelease, timeout).start().await;
             }
         }
-        releases
     }
 
     /// Returns the value to propose for the nodes' fencing counters: the wall-clock time in microseconds.

@@ -57,7 +57,7 @@ impl Takeover {
             votes: Votes::new(nodes),
             verb: Verb::Replace,
             fence: fence.map_or(Fence::None, Fence::Agreed),
-            bounds: Bounds { timeout, deadline: None, last_attempt_from: None, after_split_vote: false },
+            bounds: Bounds { timeout, deadline: None, is_last: true },
             is_finished: false,
         };
         Self { old, round, ttl, timeout, fence }
@@ -73,14 +73,13 @@ impl Takeover {
     pub(crate) async fn decide(mut self, start: Instant) -> Result<SuccessfulRound, Error> {
         let valid_until = start + self.round.nodes.drift().validity(self.ttl);
         let Self { round, .. } = &mut self;
-        let has_quorum =
-            round.votes.collect(&mut round.fan_out, Some(valid_until), || Patience::Holder).await;
+        let has_quorum = round.votes.collect(&mut round.fan_out, Some(valid_until), Patience::Holder).await;
         if has_quorum && round.keep() {
             self.update_remaining_nodes().await;
             return Ok(self.round.accept(start, valid_until));
         }
         let (nodes, old) = (self.round.nodes.clone(), self.old);
-        let (rollback, mut failed) = self.round.roll_back();
+        let (rollback, mut failed) = self.round.roll_back().finish();
         // If `has_quorum` is set here, the round was abandoned after a quorum had replaced the old token. The
         // new token is being released, so the lock is lost.
         failed.no_quorum_holds |= has_quorum;

@@ -9,14 +9,14 @@ use std::{
     mem,
     sync::Arc,
     task::{Context, Poll, ready},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use crate::{
     backend::{BackendError, BackendErrorKind},
     error::{
         FailedRound,
-        reply::{NodeOutcome, NodeReply},
+        reply::{NodeOutcome, NodeReply, most_refusals_by_one_holder},
     },
     round::{fan_out::FanOut, node::Node, nodes::Nodes},
     rules::quorum::{Decision, Patience, Tally, quorum},
@@ -31,6 +31,8 @@ pub(crate) struct Votes {
     replies: Vec<NodeReply>,
     /// Whether a node must pass the [admission rules](Nodes::admission) for its grant to count.
     checks_admission: bool,
+    /// Whether the round waits for a node that has never connected, because the call cannot try again.
+    waits_for_connections: bool,
     /// When the latest replies were received. Only a round with a deadline records this time.
     last_received: Option<Instant>,
     /// When the latest grant or refusal was received. Only a round with a deadline records this time.
@@ -46,6 +48,7 @@ impl Votes {
             tally: Tally::new(nodes.len()),
             replies: Vec::with_capacity(nodes.len()),
             checks_admission: false,
+            waits_for_connections: false,
             last_received: None,
             last_vote: None,
         }
@@ -54,23 +57,26 @@ impl Votes {
     /// Creates the votes for a round that acquires a lock.
     ///
     /// The admission rules apply, because a node that has restarted may have forgotten another client's lock.
-    /// If `fenced` is set, the round may need more votes than a simple majority.
-    pub(crate) fn for_acquire(nodes: &Arc<Nodes>, fenced: bool) -> Self {
+    /// If `fenced` is set, the round may need more votes than a simple majority. `is_last` is set if the
+    /// call may make no further attempt.
+    pub(crate) fn for_acquire(nodes: &Arc<Nodes>, fenced: bool, is_last: bool) -> Self {
         let needed = if fenced { nodes.fence_quorum() } else { quorum(nodes.len()) };
-        Self { tally: Tally::with_quorum(nodes.len(), needed), checks_admission: true, ..Self::new(nodes) }
+        let tally = Tally::with_quorum(nodes.len(), needed);
+        Self { tally, checks_admission: true, waits_for_connections: is_last, ..Self::new(nodes) }
     }
 
     /// Collects replies until the round is [final](Tally::is_final), and returns whether a quorum granted it.
-    ///
-    /// `patience` is called again after each reply, because an attempt can become the call's last attempt
-    /// while it waits.
     pub(crate) async fn collect(
         &mut self,
         fan_out: &mut FanOut,
         deadline: Option<Instant>,
-        patience: impl Fn() -> Patience + Send + Sync,
+        patience: Patience,
     ) -> bool {
-        let is_final = |votes: &Self| votes.tally.is_final(patience(), votes.unresponsive());
+        let is_final = |votes: &Self| {
+            let unresponsive = votes.unresponsive();
+            let may_find_holder = patience == Patience::LastAttempt && votes.may_find_holder(unresponsive);
+            votes.tally.is_final(patience, unresponsive) && !may_find_holder
+        };
         if !is_final(self) {
             // A loop that awaited the next reply would poll all pending requests again after each reply.
             poll_fn(|cx| {
@@ -124,6 +130,14 @@ impl Votes {
         }
     }
 
+    /// Returns whether no holder has refused on a majority so far, but one may once the responsive nodes have
+    /// replied.
+    fn may_find_holder(&self, unresponsive: usize) -> bool {
+        let (majority, expected) = (quorum(self.nodes.len()), self.tally.missing() - unresponsive);
+        let most = most_refusals_by_one_holder(&self.replies);
+        (1..majority).contains(&most) && most + expected >= majority
+    }
+
     /// Discards the replies and resets the tally, so that the round can send a second request.
     pub(super) fn reset(&mut self) {
         self.replies.clear();
@@ -142,6 +156,11 @@ impl Votes {
     /// Returns `None` if the round has no deadline.
     pub(crate) fn decided_at(&self) -> Option<Instant> {
         self.last_received
+    }
+
+    /// Returns when the latest grant or refusal was received, or `None` if the round has no deadline.
+    pub(super) fn last_vote(&self) -> Option<Instant> {
+        self.last_vote
     }
 
     /// Returns the positions of the nodes that refused the request.
@@ -170,7 +189,7 @@ impl Votes {
             no_quorum_holds: self.tally.no_quorum_holds(),
             is_certain: self.tally.is_certain(),
             was_abandoned: false,
-            last_vote: self.last_vote,
+            round_trip: Duration::ZERO,
             attempts: 1,
             replies: self.take_replies(),
         }
@@ -181,9 +200,8 @@ impl Votes {
         let is_missing = |node: &usize| self.replies.iter().all(|reply| reply.node != *node);
         // A new client does not know yet which nodes are down. Once a majority has replied, it treats a node
         // that has still not connected as unresponsive.
-        let majority_has_replied = self.replies.len() >= quorum(self.nodes.len());
-        let seems_down =
-            |node: &Node| node.is_unresponsive() || majority_has_replied && !node.has_connected();
+        let skips_unconnected = !self.waits_for_connections && self.replies.len() >= quorum(self.nodes.len());
+        let seems_down = |node: &Node| node.is_unresponsive() || skips_unconnected && !node.has_connected();
         let is_overdue = |node: &usize| is_missing(node) && seems_down(self.nodes.get(*node));
         (0..self.nodes.len()).filter(is_overdue).count()
     }

@@ -46,20 +46,21 @@ pub(crate) enum FailureReason {
     Rejected,
 }
 
-/// How long a round that cannot succeed keeps waiting for the remaining replies.
+/// How long a round that has no quorum yet keeps waiting for the remaining replies.
 ///
-/// A successful round always ends as soon as it has a quorum. A failed round may need more replies to find
-/// out why it failed, and how much that matters depends on what the caller does next.
+/// A successful round always ends as soon as it has a quorum. An attempt that fails waits in two steps: first
+/// for the decision, while it has keys, and then for the reason, after its keys have been released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// Another attempt will follow, so the round ends as early as possible. It waits only for replies that
-    /// could show that the nodes reject the request, which would make a retry pointless.
+    /// The attempt may have keys that block other clients, so it waits only while it can still succeed.
+    /// `is_last` is set if no further attempt is allowed.
+    Deciding { is_last: bool },
+    /// The attempt has failed, and another attempt will follow. The round waits only for replies that could
+    /// show a refusal, or that a retry is pointless.
     WillRetry,
-    /// No attempt will follow, so the round waits until it knows which error to report.
+    /// The attempt has failed, and the call has no retry left. The round waits until it knows which error to
+    /// report.
     LastAttempt,
-    /// The attempt follows a split vote. It waits until a majority has refused, because only those replies
-    /// can show whether another client holds the lock. `is_last` is set if no further attempt is allowed.
-    AfterSplitVote { is_last: bool },
     /// The round extends, releases or takes over a lock. It waits until it knows whether the lock is lost.
     Holder,
 }
@@ -110,26 +111,23 @@ impl Tally {
     ///
     /// `unresponsive` is the number of nodes that have not voted yet and are not expected to reply soon.
     pub(crate) fn is_final(&self, patience: Patience, unresponsive: usize) -> bool {
+        let (yes, no, expected) =
+            (self.count_of(Vote::Yes), self.count_of(Vote::No), self.missing() - unresponsive);
+        let (decision, reason) = (self.decision(), self.failure_reason());
         // Two competing clients that both waited for an unresponsive node would block each other until the
-        // timeout. A client that can try again gives up instead, and so frees its keys.
-        let can_retry = matches!(patience, Patience::WillRetry | Patience::AfterSplitVote { is_last: false });
-        if can_retry && self.count_of(Vote::No) > 0 && unresponsive == self.missing() {
-            return true;
-        }
-        let reason = self.failure_reason();
-        match (self.decision(), patience) {
-            (Decision::Succeeded, _) => true,
-            (Decision::Open, _) => false,
-            (Decision::Failed, Patience::WillRetry) => {
-                reason != FailureReason::NoQuorum || !self.may_be_rejected()
+        // timeout.
+        let is_stuck = no > 0 && expected == 0;
+        match patience {
+            _ if decision == Decision::Succeeded => true,
+            Patience::Deciding { is_last } => {
+                decision == Decision::Failed || is_stuck && (yes > 0 || !is_last)
             }
-            (Decision::Failed, Patience::LastAttempt) => reason != FailureReason::NoQuorum,
-            (Decision::Failed, Patience::AfterSplitVote { .. }) => {
-                self.count_of(Vote::No) >= quorum(self.nodes)
+            Patience::WillRetry => {
+                let is_outage = yes + no + expected < self.quorum && !self.may_be_rejected();
+                reason != FailureReason::NoQuorum || is_stuck || is_outage
             }
-            (Decision::Failed, Patience::Holder) => {
-                reason == FailureReason::Rejected || self.no_quorum_holds()
-            }
+            Patience::LastAttempt => reason != FailureReason::NoQuorum,
+            Patience::Holder => reason == FailureReason::Rejected || self.no_quorum_holds(),
         }
     }
 
@@ -298,10 +296,10 @@ mod tests {
         use Vote::{Failed, No, Rejected, Yes};
 
         let patiences = [
+            Patience::Deciding { is_last: false },
+            Patience::Deciding { is_last: true },
             Patience::WillRetry,
             Patience::LastAttempt,
-            Patience::AfterSplitVote { is_last: false },
-            Patience::AfterSplitVote { is_last: true },
             Patience::Holder,
         ];
         // Each row has the votes so far of five nodes, how many of the other nodes are unresponsive, and
@@ -309,24 +307,26 @@ mod tests {
         for (case, votes, unresponsive, expected) in [
             ("no replies", &[][..], 0, [false; 5]),
             ("a quorum has granted", &[Yes, Yes, Yes], 0, [true; 5]),
-            ("no contention, so a slow node may still grant", &[Yes, Yes], 3, [false; 5]),
-            ("contention, but a responsive node can decide", &[Yes, Yes, No], 1, [false; 5]),
             (
-                "contention, and the rest is unresponsive",
-                &[Yes, Yes, No],
-                2,
-                [true, false, true, false, false],
+                "no contention, so a slow node may still grant",
+                &[Yes, Yes],
+                3,
+                [false, false, true, false, false],
             ),
+            ("a responsive node can decide", &[Yes, Yes, No], 1, [false, false, true, true, false]),
+            ("has keys, and the rest is unresponsive", &[Yes, Yes, No], 2, [true, true, true, true, false]),
+            ("has no keys, and the rest is unresponsive", &[No], 4, [true, false, true, false, false]),
             ("a majority has refused", &[No, No, No], 0, [true; 5]),
+            ("refused, but not by a majority", &[Yes, No, No, Failed], 0, [true, true, true, true, false]),
+            ("the last replies may be refusals", &[Failed, Failed, No], 0, [true, true, false, false, false]),
+            ("too many nodes have failed", &[Failed, Failed, Failed], 0, [true, true, true, false, false]),
             (
-                "refused, but not yet by a majority",
-                &[Yes, No, No, Failed],
+                "the last replies may be rejections",
+                &[Failed, Failed, Rejected],
                 0,
                 [true, true, false, false, false],
             ),
-            ("too many nodes have failed", &[Failed, Failed, Failed], 0, [true, false, false, false, false]),
-            ("the last replies may be rejections", &[Failed, Failed, Rejected], 0, [false; 5]),
-            ("a majority has rejected", &[Rejected; 3], 0, [true, true, false, false, true]),
+            ("a majority has rejected", &[Rejected; 3], 0, [true; 5]),
         ] {
             let mut tally = Tally::new(5);
             votes.iter().for_each(|vote| tally.count(*vote));

@@ -12,11 +12,11 @@ use crate::{
     rules::{
         backoff::Holder,
         drift::MAX_TTL,
-        quorum::FailureReason,
+        quorum::{FailureReason, Patience},
         retry::{DEFAULT_DELAY, DEFAULT_JITTER, Delays, MIN_DELAY, RetryPolicy},
     },
     settings::MIN_TIMEOUT,
-    waiting::split_vote::SplitVotes,
+    waiting::{evidence::Sign, split_vote::SplitVotes},
 };
 
 /// The retry state of one call.
@@ -41,21 +41,11 @@ pub(crate) struct Attempts<'a> {
     /// The longest time that the call sets aside for its last attempt. It stops waiting this long before its
     /// deadline.
     max_reserve: Duration,
-    history: History,
-}
-
-/// What the call has learned from its earlier attempts.
-#[derive(Default)]
-struct History {
+    /// The number of failed attempts. A search that finds all names held counts as one, although it makes none.
+    failures: u32,
     /// The duration of the slowest attempt that did not time out.
     slowest_attempt: Option<Duration>,
     split_votes: SplitVotes,
-    /// The latest failed attempt that is informative enough to be reported as the call's error.
-    ///
-    /// Two kinds of attempt are left out, because they could blame nodes that are merely slow: an attempt
-    /// that missed its quorum after the deadline shortened its timeout, and a retry after a split vote, which
-    /// does not wait for unresponsive nodes. Such a retry is kept only if it finds a holder.
-    informative_failure: Option<FailedRound>,
 }
 
 /// What a call does after a failed attempt.
@@ -77,6 +67,8 @@ pub(crate) enum Next {
 pub(crate) enum Pause {
     /// Stop waiting and make an attempt.
     AttemptNow,
+    /// The call is behind other calls, and has run out of retries or time.
+    FinalAttempt,
     /// Wait until this time, or until the call gets its turn. The first call in the queue also stops waiting
     /// when a release notification arrives.
     Wait(Instant),
@@ -88,8 +80,7 @@ impl<'a> Attempts<'a> {
         let acquire_timeout = retry.acquire_timeout.map(|timeout| timeout.max(MIN_TIMEOUT));
         let max_reserve =
             acquire_timeout.map_or(node_timeout, |timeout| node_timeout.min((timeout / 4).max(MIN_TIMEOUT)));
-        let (deadline, history) =
-            (acquire_timeout.and_then(|timeout| now.checked_add(timeout)), History::default());
+        let deadline = acquire_timeout.and_then(|timeout| now.checked_add(timeout));
         let delays = Delays::new(retry);
         Self {
             retry,
@@ -100,7 +91,9 @@ impl<'a> Attempts<'a> {
             delay_end: now,
             longest_delay: Duration::ZERO,
             max_reserve,
-            history,
+            failures: 0,
+            slowest_attempt: None,
+            split_votes: SplitVotes::default(),
         }
     }
 
@@ -111,21 +104,26 @@ impl<'a> Attempts<'a> {
     pub(crate) fn begin(&mut self, now: Instant) -> Bounds {
         let min_timeout = if self.made == 0 { MIN_TIMEOUT } else { Duration::ZERO };
         self.made = self.made.saturating_add(1);
-        let last_delay_start =
-            |deadline: Instant| deadline.checked_sub(self.last_attempt_reserve() + MIN_DELAY).unwrap_or(now);
-        let no_delay_from =
-            if self.delays.is_exhausted() { Some(now) } else { self.deadline.map(last_delay_start) };
-        // The last attempt waits for unresponsive nodes, so that its error is complete. A retry after a split
-        // vote is not treated as the last attempt, because an earlier attempt has already waited for those
-        // nodes.
-        let after_split_vote = self.history.split_votes.is_resolving();
-        let last_from = no_delay_from.filter(|_| !after_split_vote).map(|from| from.max(self.delay_end));
-        let last_from = if self.retry.allows_attempt_after(self.made) { last_from } else { Some(now) };
-        Bounds {
-            timeout: self.time_left(now).max(min_timeout).min(self.node_timeout),
-            deadline: self.deadline,
-            last_attempt_from: last_from,
-            after_split_vote,
+        let timeout = self.time_left(now).max(min_timeout).min(self.node_timeout);
+        Bounds { timeout, deadline: self.deadline, is_last: !self.allows_attempt() }
+    }
+
+    /// Returns whether `max_attempts` allows another attempt.
+    pub(crate) fn allows_attempt(&self) -> bool {
+        self.retry.allows_attempt_after(self.made.max(self.failures))
+    }
+
+    /// Returns how long an attempt that has failed at `now` should wait to learn why.
+    ///
+    /// A call with `max_attempts` treats every attempt like its last. It may have no attempt left to resolve a
+    /// split vote, so its error depends on whether an earlier attempt has seen the holder.
+    pub(crate) fn patience(&self, now: Instant) -> Patience {
+        let has_delay =
+            now < self.delay_end || !self.delays.is_exhausted() && self.time_to_wait(now) >= MIN_DELAY;
+        if has_delay && self.retry.max_attempts.is_none() {
+            Patience::WillRetry
+        } else {
+            Patience::LastAttempt
         }
     }
 
@@ -136,54 +134,39 @@ impl<'a> Attempts<'a> {
         self.deadline.is_some_and(|deadline| now >= deadline && now - deadline >= grace)
     }
 
-    /// Records an attempt that started at `begun` and failed at `now`, and decides whether and when to retry.
-    pub(crate) fn after_failure(
+    /// Records an attempt that started at `begun` and failed at `now`. Returns what the attempt shows, and
+    /// whether and when to retry.
+    pub(super) fn after_failure(
         &mut self,
         failed: &FailedRound,
         begun: Instant,
         now: Instant,
         random_delay: RandomDelay<'_>,
-    ) -> Next {
-        let may_retry = self.retry.allows_attempt_after(self.made);
-        if may_retry && failed.was_abandoned && !self.time_left(now).is_zero() {
-            return Next::Now;
+    ) -> (Sign, Next) {
+        self.failures = self.failures.saturating_add(1);
+        let has_time = !self.time_left(now).is_zero();
+        if failed.was_abandoned && has_time && self.allows_attempt() {
+            return (Sign::CutShort, Next::Now);
         }
         if failed.is_certain {
             self.record_duration(now - begun);
         }
-        let was_cut_short =
-            failed.reason == FailureReason::NoQuorum && self.time_left(begun) < self.node_timeout;
-        let holder = self.history.split_votes.record(failed, begun, now, self.node_timeout);
-        let names_new_holder = failed.reason == FailureReason::Refused && holder == Holder::Somebody;
-        if !was_cut_short && (!self.history.split_votes.is_resolving() || names_new_holder) {
-            self.history.informative_failure = Some(failed.clone());
-        }
-        if !may_retry {
+        let holder = self.split_votes.record(failed, begun, now, self.node_timeout);
+        let sign = match failed.reason {
+            FailureReason::Refused if self.split_votes.is_split() => Sign::Split,
+            FailureReason::Refused => Sign::Held,
+            FailureReason::NoQuorum if !has_time => Sign::CutShort,
+            FailureReason::NoQuorum | FailureReason::Rejected => Sign::Unavailable,
+        };
+        let next = if !self.allows_attempt() || failed.reason == FailureReason::Rejected {
             Next::Never
-        } else if failed.reason != FailureReason::Rejected && self.start_or_continue_delay(now, random_delay)
-        {
+        } else if self.start_or_continue_delay(now, random_delay) {
             Next::WhenFree(holder)
         } else {
-            let round_trip = failed.last_vote.unwrap_or(now).saturating_duration_since(begun);
-            self.history
-                .split_votes
-                .next_retry(round_trip, self.node_timeout)
-                .map_or(Next::Never, Next::RetrySplitVote)
-        }
-    }
-
-    /// Uses the refusal that another call in the queue received as this call's error, unless this call
-    /// already has an informative failure of its own.
-    pub(crate) fn adopt_refusal(&mut self, refusal: FailedRound) {
-        if self.history.informative_failure.is_none() {
-            self.history.informative_failure = Some(refusal);
-            self.history.split_votes.record_holder();
-        }
-    }
-
-    /// Returns whether any attempt has found a client that holds the lock.
-    pub(crate) fn found_holder(&self) -> bool {
-        self.history.split_votes.found_holder()
+            let delay = self.split_votes.next_retry(failed.round_trip, self.node_timeout);
+            delay.map_or(Next::Never, Next::RetrySplitVote)
+        };
+        (sign, next)
     }
 
     /// Decides from the call's position in the wait queue whether it keeps waiting. A call that runs out of
@@ -194,7 +177,7 @@ impl<'a> Attempts<'a> {
             Position::First | Position::Turn => Pause::AttemptNow,
             Position::Behind(until) => {
                 if !self.start_or_continue_delay(now, random_delay) {
-                    return Pause::AttemptNow;
+                    return Pause::FinalAttempt;
                 }
                 // A call that retries forever has no retries to count, so it need not wake after every short
                 // delay. It still checks the queue regularly, because the calls ahead may stall without
@@ -215,7 +198,7 @@ impl<'a> Attempts<'a> {
     /// Returns `false` if the retries are used up, or if another delay would leave no time for an attempt
     /// before the deadline.
     pub(crate) fn start_or_continue_delay(&mut self, now: Instant, random_delay: RandomDelay<'_>) -> bool {
-        let left = self.time_left(now).saturating_sub(self.last_attempt_reserve()).min(MAX_TTL);
+        let left = self.time_to_wait(now);
         if self.delay_end <= now
             && left >= MIN_DELAY
             && let Some(delay) = self.delays.next(random_delay)
@@ -237,7 +220,7 @@ impl<'a> Attempts<'a> {
 
     /// Records how long an attempt took, in order to estimate how much time the last attempt will need.
     pub(crate) fn record_duration(&mut self, took: Duration) {
-        self.history.slowest_attempt = self.history.slowest_attempt.max(Some(took));
+        self.slowest_attempt = self.slowest_attempt.max(Some(took));
     }
 
     /// Returns the time until the deadline, or `Duration::MAX` if the call has no deadline.
@@ -245,17 +228,16 @@ impl<'a> Attempts<'a> {
         self.deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(now))
     }
 
-    /// Returns the failure to report when the call gives up. This is the latest informative failure, or
-    /// `last` if there was none.
-    pub(crate) fn failure_to_report(&mut self, last: FailedRound) -> FailedRound {
-        FailedRound { attempts: self.made, ..self.history.informative_failure.take().unwrap_or(last) }
+    /// Returns how long the call may still wait before its last attempt is due.
+    fn time_to_wait(&self, now: Instant) -> Duration {
+        self.time_left(now).saturating_sub(self.last_attempt_reserve()).min(MAX_TTL)
     }
 
     /// Returns how much time to set aside before the deadline for the last attempt. The estimate is 50% more
     /// than the slowest attempt so far.
     fn last_attempt_reserve(&self) -> Duration {
         let needed = |took: Duration| took.saturating_add(took / 2).max(MIN_TIMEOUT);
-        self.history.slowest_attempt.map_or(self.max_reserve, |took| self.max_reserve.min(needed(took)))
+        self.slowest_attempt.map_or(self.max_reserve, |took| self.max_reserve.min(needed(took)))
     }
 }
 
@@ -299,7 +281,7 @@ mod tests {
             let holder = letter.is_ascii_alphabetic().then(|| HolderPrefix::of(&[letter]));
             NodeReply { node, name: None, outcome, fence: None, holder }
         };
-        let failed = FailedRound::known_to_be_held();
+        let failed = FailedRound { round_trip: ms(10), ..FailedRound::known_to_be_held() };
         match outcomes {
             "silent" => FailedRound { reason: FailureReason::NoQuorum, ..failed },
             "rejected" => FailedRound { reason: FailureReason::Rejected, ..failed },
@@ -323,7 +305,7 @@ mod tests {
             let mut attempts = Attempts::new(at(0), &policy, ms(500));
             let next = rounds
                 .split(' ')
-                .map(|round| attempts.after_failure(&failed(round), at(0), at(10), &|max| max));
+                .map(|round| attempts.after_failure(&failed(round), at(0), at(10), &|max| max).1);
             assert_eq!(next.collect::<Vec<_>>(), expected, "{rounds}");
         }
     }
@@ -336,7 +318,8 @@ mod tests {
             let policy = policy(Some(0), 100, None);
             let mut attempts = Attempts::new(at(0), &policy, ms(node_timeout));
             for round in [".ab", ".cd", ".ef", ".gh", ".ij", ".kl"] {
-                let next = attempts.after_failure(&failed(round), at(0), at(3_000), &|max| max);
+                let failed = FailedRound { round_trip: ms(3_000), ..failed(round) };
+                let (_, next) = attempts.after_failure(&failed, at(0), at(3_000), &|max| max);
                 assert!(matches!(next, RetrySplitVote(delay) if delay <= ms(longest)), "{next:?}");
             }
         }
@@ -359,7 +342,9 @@ mod tests {
             let policy = policy(retries, 50, None);
             let mut attempts =
                 Attempts { delay_end: at(delay_end), ..Attempts::new(at(0), &policy, ms(500)) };
-            let expected = until.map(at).map_or(Pause::AttemptNow, Pause::Wait);
+            let attempt =
+                if let Position::Behind(_) = position { Pause::FinalAttempt } else { Pause::AttemptNow };
+            let expected = until.map(at).map_or(attempt, Pause::Wait);
             assert_eq!(
                 attempts.pause(position, at(0), &|max| max),
                 expected,
@@ -381,7 +366,8 @@ mod tests {
                 [true, true, false]
             );
             assert_eq!([990, 990, 0].map(|now| attempts.begin(at(now)).timeout), [50, 10, 500].map(ms));
-            assert_eq!(attempts.begin(at(0)).last_attempt_from, Some(at(last)), "{rounds:?}");
+            let patience = [last - 1, last].map(|now| attempts.patience(at(now)));
+            assert_eq!(patience, [Patience::WillRetry, Patience::LastAttempt], "{rounds:?}");
         }
         let endless = policy(None, u64::MAX, None);
         let mut attempts = Attempts::new(at(0), &endless, ms(500));

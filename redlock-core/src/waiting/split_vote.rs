@@ -17,10 +17,7 @@ use std::time::{Duration, Instant};
 use crate::{
     backend::inspect::HolderPrefix,
     error::{FailedRound, reply::NodeOutcome},
-    rules::{
-        backoff::Holder,
-        quorum::{FailureReason, quorum},
-    },
+    rules::{backoff::Holder, quorum::FailureReason},
     settings::MAX_TIMEOUT,
 };
 
@@ -32,8 +29,6 @@ pub(super) struct SplitVotes {
     tokens: Vec<(HolderPrefix, Instant)>,
     /// Whether the last attempt was a split vote.
     is_split: bool,
-    /// Whether any attempt has found a holder.
-    found_holder: bool,
     /// How many attempts were made only to resolve a split vote.
     retries: u32,
 }
@@ -54,13 +49,9 @@ impl SplitVotes {
         }
         let refused = failed.replies.iter().filter(|reply| matches!(reply.outcome, NodeOutcome::Refused));
         let Some(tokens) = refused.map(|reply| reply.holder).collect::<Option<Vec<_>>>() else {
-            // A split vote cannot be recognized if a backend does not report the holder's lock token, so
-            // assume that the lock is held.
-            self.found_holder = true;
             return Holder::Somebody;
         };
-        let nodes_with = |token| tokens.iter().filter(|other| *other == token).count();
-        let has_majority = tokens.iter().any(|token| nodes_with(token) >= quorum(failed.replies.len()));
+        let has_majority = !failed.may_be_split();
         let seen_since =
             |token| self.tokens.iter().find(|(known, _)| known == token).map(|(_, since)| *since);
         let oldest = tokens.iter().filter_map(seen_since).min();
@@ -69,7 +60,6 @@ impl SplitVotes {
         let longest_attempt = node_timeout.min(MAX_TIMEOUT);
         let is_held = has_majority || oldest.is_some_and(|since| begun - since >= longest_attempt);
         self.is_split = !is_held;
-        self.found_holder |= is_held;
         match (oldest, has_majority) {
             (Some(_), _) if !tokens.iter().any(|token| token.is_shared()) => Holder::Same,
             (None, false) => Holder::Nobody,
@@ -94,18 +84,9 @@ impl SplitVotes {
         Some(round_trip.saturating_mul(2 << self.retries).min(longest).min(MAX_DELAY))
     }
 
-    /// Returns whether the call has used up its regular retries, and continues only to resolve a split vote.
-    pub(super) fn is_resolving(&self) -> bool {
-        self.retries > 0
-    }
-
-    /// Records that another call of this lock manager has found a holder.
-    pub(super) fn record_holder(&mut self) {
-        self.found_holder = true;
-    }
-
-    pub(super) fn found_holder(&self) -> bool {
-        self.found_holder
+    /// Returns whether the last attempt was a split vote.
+    pub(super) fn is_split(&self) -> bool {
+        self.is_split
     }
 }
 
