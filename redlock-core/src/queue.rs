@@ -85,9 +85,11 @@ struct WaitQueue {
 /// as its own error, without sending a request.
 #[derive(Clone, Default)]
 pub(crate) enum Finding {
-    /// No attempt has finished yet, or the last attempt could not tell whether the lock is held.
+    /// No attempt has failed yet, or the lock has been free since.
     #[default]
     Unknown,
+    /// Too few nodes could vote.
+    Unavailable,
     /// This attempt ended in a split vote.
     Split(Arc<FailedRound>),
     /// The lock is held. The refusal is `None` if a call in this queue has acquired the lock.
@@ -167,8 +169,11 @@ impl WaitQueue {
     }
 
     fn set_finding(&mut self, finding: Finding, now: Instant) {
-        if let Finding::Held(_) = self.finding {
-            self.last_held = Some(now);
+        match (&self.finding, &finding) {
+            // During an outage, a waiter must not report an earlier holder.
+            (_, Finding::Unavailable) => self.last_held = None,
+            (Finding::Held(_), _) => self.last_held = Some(now),
+            _ => {}
         }
         self.finding = finding;
     }
@@ -408,13 +413,13 @@ impl Ticket {
         .flatten()
     }
 
-    /// Records that a call without retries began an attempt at `start`, on which other such calls can rely.
+    /// Records the start of a final attempt, so that other calls that run out of retries can reuse its result.
     pub(crate) fn record_final_attempt(&self, start: Instant) {
         self.if_queued(|queue| queue.final_attempt = queue.final_attempt.max(Some(start)));
     }
 
     /// Returns what a waiter that has run out of time or retries can rely on, instead of making a final
-    /// attempt. The waiter must make the attempt if the result is [`Finding::Unknown`].
+    /// attempt. The waiter must make the attempt if the result is neither a holder nor a split vote.
     ///
     /// Thousands of calls can time out together, and their final attempts would overload the nodes. While the
     /// lock is held or the vote is split, only one of those calls per `interval` makes an attempt.

@@ -289,7 +289,7 @@ impl<'a> Waiting<'a> {
         match sign {
             Sign::Held => self.ticket.set_finding(Finding::Held(Some(shared())), now),
             Sign::Split => self.ticket.set_finding(Finding::Split(shared()), now),
-            Sign::Unavailable => self.ticket.set_finding(Finding::Unknown, now),
+            Sign::Unavailable => self.ticket.set_finding(Finding::Unavailable, now),
             Sign::CutShort => {}
         }
         if let Sign::Held | Sign::Split = sign {
@@ -366,7 +366,7 @@ impl<'a> Waiting<'a> {
     /// Returns an error if the call has run out of time, or if another call has just made a final attempt.
     pub(crate) async fn wait(&mut self, released: impl Future<Output = bool> + Send) -> Result<(), Error> {
         let (nodes, mut released) = (self.nodes, pin!(released.fuse()));
-        let mut is_final = false;
+        let mut final_since = None;
         let was_notified = loop {
             let now = nodes.now();
             let position = self.ticket.advance(now, self.attempts.longest_delay);
@@ -376,10 +376,11 @@ impl<'a> Waiting<'a> {
             }
             let until = match self.attempts.pause(position, now, &|max| nodes.random_delay(max)) {
                 Pause::Wait(until) => until,
-                Pause::AttemptNow if !is_final => break false,
+                Pause::AttemptNow if final_since.is_none() => break false,
                 Pause::AttemptNow | Pause::FinalAttempt => {
-                    is_final = true;
-                    let Some(until) = self.before_final_attempt(now, is_behind)? else { break false };
+                    let waited = now - *final_since.get_or_insert(now);
+                    let may_wait = is_behind && waited < self.attempts.longest_wait_for_split_vote();
+                    let Some(until) = self.before_final_attempt(now, may_wait)? else { break false };
                     until
                 }
             };
@@ -401,11 +402,11 @@ impl<'a> Waiting<'a> {
     /// out together do not overload the nodes.
     ///
     /// Returns `None` if the call must make its own attempt. If no holder has been seen and another call is
-    /// resolving a split vote, returns the time at which to ask again.
-    fn before_final_attempt(&mut self, now: Instant, is_behind: bool) -> Result<Option<Instant>, Error> {
+    /// resolving a split vote, a call that `may_wait` gets the time at which to ask again.
+    fn before_final_attempt(&mut self, now: Instant, may_wait: bool) -> Result<Option<Instant>, Error> {
         let time_left = self.attempts.time_left(now);
         let (failed, sign) = match self.ticket.instead_of_final_attempt(now, self.attempts.node_timeout) {
-            Finding::Split(_) if !is_behind => return Ok(None),
+            Finding::Split(_) if !may_wait => return Ok(None),
             Finding::Split(_) if !time_left.is_zero() && self.ticket.refusal_since(self.start).is_none() => {
                 return Ok(Some(now + self.attempts.longest_delay.max(MIN_TIMEOUT).min(time_left)));
             }
@@ -497,7 +498,7 @@ impl<'a> Waiting<'a> {
         let replies = if should_inspect { &failed.replies[..] } else { &[] };
         let why = why_refused(nodes, keys, replies, params.note.is_some(), timeout);
         let refusal = join(self.until_released(rollback), why).await.1;
-        // A search was refused by all of its names, and not only by the name that it has read.
+        // All names of a search were held, so the error must not single out the name that was read.
         Refusal { held_key: refusal.held_key.filter(|_| *keys == params.resources), ..refusal }
     }
 

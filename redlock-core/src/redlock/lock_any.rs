@@ -72,6 +72,9 @@ struct Candidate<'a> {
     name: Resources,
     /// Keeps the other calls of this lock manager from picking the same name until the candidate is dropped.
     _reservation: Option<Reservation<'a>>,
+    /// Whether the name is probably free. If not, the call keeps its turn during the attempt, so that the calls
+    /// behind it do not all try the same doubtful names.
+    looks_free: bool,
 }
 
 /// The reason why a search has failed.
@@ -89,8 +92,8 @@ impl Failure {
     /// Ranks a failure by how well it explains the whole search.
     ///
     /// An outage affects all names. A name with a split vote may be free, which matters more than a name that
-    /// is held. A name may also be rejected, for example because its key has another Redis type, and the call
-    /// should then still wait for the other names.
+    /// is held. A name may also be rejected, for example because its key has another Redis type. If an attempt
+    /// has found another name held, the call should still wait for that name.
     ///
     /// Among equal failures, the lowest name wins. Consecutive searches then report the same split vote, so
     /// that the call can see whether its keys stay.
@@ -114,8 +117,9 @@ struct Search<'a> {
 
 /// The result of reading the state of all names from the nodes.
 struct FreeNames {
-    /// The names that may be free. The name that is held on the fewest nodes comes last, and is tried first.
-    free: Vec<Resources>,
+    /// The names that may be free, each with the number of nodes on which it is held. The name with the lowest
+    /// number comes last, and is tried first.
+    free: Vec<(usize, Resources)>,
     /// Whether a quorum of the nodes replied. If not, only attempts can show whether the names are held.
     is_reliable: bool,
     /// The error to report if the nodes were too slow to reply. `free` then has only one name, because trying
@@ -140,7 +144,7 @@ impl<'a> Search<'a> {
             return None;
         }
         let reservation = reservations.reserve(&name.as_slice()[0], now, now + self.node_timeout + GRACE)?;
-        Some(Candidate { name, _reservation: Some(reservation) })
+        Some(Candidate { name, _reservation: Some(reservation), looks_free: true })
     }
 
     /// Waits for a release notification for any of the names, reserves that name, and stores it in `found`.
@@ -182,12 +186,14 @@ impl<'a> Search<'a> {
         if self.may_continue(waiting, failure.as_ref()) {
             let FreeNames { free, is_reliable, timed_out } = self.inspect(waiting).await;
             if is_reliable && waiting.ticket.is_queued() {
-                waiting.ticket.free_names(|listed| listed.clone_from(&free));
+                let unheld = free.iter().filter(|(held, _)| *held == 0).map(|(_, name)| name.clone());
+                waiting.ticket.free_names(|listed| *listed = unheld.collect());
             }
-            let candidate = |name| {
-                if is_reliable { self.reserve(name) } else { Some(Candidate { name, _reservation: None }) }
+            let candidate = |(held, name)| match is_reliable {
+                true => self.reserve(name).map(|reserved| Candidate { looks_free: held == 0, ..reserved }),
+                false => Some(Candidate { name, _reservation: None, looks_free: false }),
             };
-            let mut untried = free.into_iter().rev().filter(|name| Some(name) != tried.as_ref());
+            let mut untried = free.into_iter().rev().filter(|(_, name)| Some(name) != tried.as_ref());
             while self.may_continue(waiting, failure.as_ref())
                 && let Some(candidate) = untried.by_ref().find_map(candidate)
             {
@@ -222,14 +228,16 @@ impl<'a> Search<'a> {
     /// and the earlier `failure`.
     async fn try_one(
         &self,
-        Candidate { name, _reservation }: Candidate<'_>,
+        Candidate { name, _reservation, looks_free }: Candidate<'_>,
         waiting: &mut Waiting<'_>,
         failure: &mut Option<Failure>,
     ) -> Option<Lock> {
         let (Manager { nodes, waiters, .. }, params) = (self.manager, self.params);
-        // A name is free, so the calls behind this one must no longer report that all names are held.
-        waiting.ticket.set_finding(Finding::Unknown, nodes.now());
-        waiting.ticket.step_aside();
+        if looks_free {
+            // The calls behind this one must no longer report that all names are held.
+            waiting.ticket.set_finding(Finding::Unknown, nodes.now());
+            waiting.ticket.step_aside();
+        }
         let mut ticket = waiters.ticket(&name, params.fenced);
         let mut contention = waiting.before_single_attempt(ticket.take()).await;
         nodes.release_leftovers(&name).await;
@@ -293,7 +301,7 @@ impl<'a> Search<'a> {
                 ..FailedRound::out_of_time()
             }
         });
-        let free = free.into_iter().map(|(_, name)| name.into()).collect();
+        let free = free.into_iter().map(|(held, name)| (held, name.into())).collect();
         FreeNames { free, is_reliable: replied >= quorum, timed_out }
     }
 }

@@ -15,7 +15,7 @@ use crate::{
         quorum::{FailureReason, Patience},
         retry::{DEFAULT_DELAY, DEFAULT_JITTER, Delays, MIN_DELAY, RetryPolicy},
     },
-    settings::MIN_TIMEOUT,
+    settings::{MAX_TIMEOUT, MIN_TIMEOUT},
     waiting::{evidence::Sign, split_vote::SplitVotes},
 };
 
@@ -124,6 +124,18 @@ impl<'a> Attempts<'a> {
             Patience::WillRetry
         } else {
             Patience::LastAttempt
+        }
+    }
+
+    /// Returns how long a call without retries may wait while another call resolves a split vote for the queue.
+    ///
+    /// The time is enough to recognize a holder that has only a minority of the nodes. A call with
+    /// `max_attempts` does not wait, because the call ahead probably has too few attempts for that.
+    pub(crate) fn longest_wait_for_split_vote(&self) -> Duration {
+        if self.retry.max_attempts.is_some() {
+            Duration::ZERO
+        } else {
+            2 * self.node_timeout.min(MAX_TIMEOUT)
         }
     }
 

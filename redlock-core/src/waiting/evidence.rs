@@ -1,7 +1,7 @@
 //! Collects what a call has found out about its lock, and decides which error the call returns.
 //!
-//! The last attempt is often a poor witness. It may have collided with a competitor's attempt, or the call's
-//! deadline may have cut it short. [`Evidence::into_error`] therefore considers the whole call.
+//! The last attempt alone often gives the wrong error. It may have collided with a competitor's attempt, or the
+//! call's deadline may have cut it short. [`Evidence::into_error`] considers the whole call.
 
 use crate::{
     error::{
@@ -71,7 +71,7 @@ impl Evidence {
     /// Returns the error for a call that gives up after this many attempts.
     ///
     /// If the latest conclusive attempt found too few nodes available, the error says so. Otherwise, the call
-    /// returns `Contended` if it has seen a holder at any time, and `NoQuorum` if it has not.
+    /// returns `Contended` if it has seen a holder or a key without an expiry, and `NoQuorum` if it has not.
     pub(super) fn into_error(self, resources: &Resources, attempts: u32) -> Error {
         let Self { latest, is_conclusive, holder, known_replies, mut refusal } = self;
         let is_refusal = |failed: &FailedRound| failed.reason == FailureReason::Refused;

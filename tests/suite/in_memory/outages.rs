@@ -6,7 +6,7 @@ use redlock_core::{
     Acquire, AcquireReply, BackendError, Error, Extend, Inspect, KeyState, Lock, LockBackend, MemoryBackend,
     Release, ReleaseReply, async_trait,
 };
-use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s};
+use redlock_tests::harness::{Harness, MinimalBackend, attempts, ms, outcome_codes, s};
 
 use crate::in_memory::queue::task;
 
@@ -201,6 +201,48 @@ fn error_after_a_timeout_names_the_servers_that_are_down() {
             harness.nodes[2].set("x", "holder", s(600));
             let error = harness.redlock().lock("x", s(10)).acquire_timeout(ms(1_500)).await.unwrap_err();
             assert!(matches!(error, Error::NoQuorum(_)) && outcome_codes(&error) == "xxr", "{error}");
+        });
+    }
+}
+
+#[test]
+fn queued_calls_with_max_attempts_do_not_wait_for_each_others_split_votes() {
+    Harness::new(3).test(async |harness| {
+        let _held = hidden_locks(harness, ["x".to_owned()].into_iter()).await;
+        let redlock = harness.redlock();
+        let calls = (0..200).map(|_| task(harness, redlock.lock("x", s(10)).max_attempts(3).into_future()));
+        let (_, took) = harness.timed(join_all(calls.collect::<Vec<_>>())).await;
+        assert!(took < s(1), "{took:?}");
+    });
+}
+
+#[test]
+fn queued_calls_report_an_outage_that_began_after_they_saw_the_holder() {
+    Harness::new(3).test(async |harness| {
+        harness.nodes.iter().for_each(|node| node.set("x", "holder", s(600)));
+        let redlock = harness.redlock();
+        let call = |_| task(harness, redlock.lock("x", s(10)).acquire_timeout(s(2)).into_future());
+        harness.nodes.iter().for_each(|node| node.delay_replies(ms(2)));
+        let calls: Vec<_> = (0..20).map(call).collect();
+        harness.sleep(100).await;
+        harness.nodes.iter().for_each(MemoryBackend::stop);
+        for result in join_all(calls).await {
+            assert!(matches!(result, Err(Error::NoQuorum(_))), "{result:?}");
+        }
+    });
+}
+
+/// The permits look free either because the nodes cannot list them, or because only one node shows them.
+#[test]
+fn queued_searches_do_not_all_try_permits_that_only_look_free() {
+    for seed in 0..30 {
+        Harness::seeded(seed, 3).test(async |harness| {
+            let _held = hidden_locks(harness, permits(4)).await;
+            let redlock = if seed == 0 { harness.redlock_over(MinimalBackend) } else { harness.redlock() };
+            let request = || redlock.semaphore("jobs", 4).lock(s(10)).acquire_timeout(s(2));
+            let calls: Vec<_> = (0..100).map(|_| task(harness, request().into_future())).collect();
+            join_all(calls).await;
+            assert!(harness.requests()[0] < 500, "seed {seed}: {:?}", harness.requests());
         });
     }
 }
