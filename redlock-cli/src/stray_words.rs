@@ -53,6 +53,7 @@ pub(crate) fn explain(definitions: &Command, line: &[OsString], resources: usize
             continue;
         }
         for word in rest.split_off(..count)? {
+            let word = if separator.is_empty() { word.to_lowercase() } else { (*word).to_owned() };
             let value = corrected.last_mut()?;
             *value = format!("{}{separator}{word}", value.trim_end_matches(','));
         }
@@ -84,12 +85,13 @@ fn value_name(option: &Arg) -> &str {
 /// Returns how many of the `following` words continue the duration `value`.
 ///
 /// A word continues a duration if it is the unit for a plain number (`10 min`), or if it adds a smaller part
-/// to a duration that already has a unit (`1h 30m` or `1h 30 min`).
+/// to a duration that already has a unit (`1h 30m` or `1h 30 min`). Units match in any case.
 fn rest_of_duration(value: &str, following: &[&str]) -> usize {
     let is_number = |word: &str| word.parse::<f64>().is_ok();
     let with_unit = |number: &str, unit: &str| {
         let is_pair = is_number(number) && !unit.is_empty() && unit.chars().all(char::is_alphabetic);
-        duration(&format!("{number}{unit}")).ok().filter(|_| is_pair)
+        let unit = unit.to_lowercase();
+        duration(&format!("{number}{unit}")).ok().filter(|_| is_pair && !LIKELY_NAMES.contains(&&*unit))
     };
     let (mut previous, mut count) = match following.first().and_then(|unit| with_unit(value, unit)) {
         Some(first) if !first.is_zero() => (first, 1),
@@ -99,7 +101,7 @@ fn rest_of_duration(value: &str, following: &[&str]) -> usize {
     loop {
         let (part, words) = match following[count..] {
             [number, unit, ..] if is_number(number) => (with_unit(number, unit), 2),
-            [word, ..] if !is_number(word) => (duration(word).ok(), 1),
+            [word, ..] if !is_number(word) => (duration(&word.to_lowercase()).ok(), 1),
             _ => return count,
         };
         match part {
@@ -115,10 +117,10 @@ fn rest_of_duration(value: &str, following: &[&str]) -> usize {
 /// it is a Redis URL or resembles the address in `value`.
 fn further_nodes(value: &str, following: &[&str]) -> usize {
     let (node_host, node_port) = host_and_port(value.split(',').next().unwrap_or(value));
-    let is_ip = |host: &str| host.parse::<IpAddr>().is_ok();
     let resembles_node = |word: &str| match host_and_port(word) {
         _ if is_url(word) => true,
         _ if word.contains('/') => false,
+        (host, Some(_)) if is_same_site(host, node_host) => true,
         (_, Some(port)) => port.abs_diff(node_port.unwrap_or(DEFAULT_PORT)) <= NEARBY_PORTS,
         (host, None) => node_port.is_none() && is_ip(host) && is_ip(node_host),
     };
@@ -128,11 +130,32 @@ fn further_nodes(value: &str, following: &[&str]) -> usize {
     // stronger evidence if there is only one.
     let is_certain = |word: &str| {
         let (host, port) = host_and_port(word);
-        is_url(word) || word.contains(',') || (port.is_some() && (host == node_host || host.contains('.')))
+        let is_host = is_same_site(host, node_host) || host.contains('.');
+        is_url(word) || word.contains(',') || (port.is_some() && is_host)
     };
     if count == 1 && !is_certain(following[0]) { 0 } else { count }
 }
 
+/// Returns whether two hosts are the same, or belong to the same domain.
+fn is_same_site(host: &str, other: &str) -> bool {
+    let is_same_domain = domain(host).zip(domain(other)).is_some_and(|(a, b)| a.eq_ignore_ascii_case(b));
+    is_same_domain || (!host.is_empty() && host.eq_ignore_ascii_case(other))
+}
+
+/// Returns the last two labels that follow the first label of a host name: `example.com` for
+/// `db.eu.example.com`, and `internal` for `db.internal`.
+fn domain(host: &str) -> Option<&str> {
+    let (_, parent) = host.split_once('.').filter(|_| !is_ip(host))?;
+    Some(parent.rmatch_indices('.').nth(1).map_or(parent, |(dot, _)| &parent[dot + 1..]))
+}
+
+fn is_ip(host: &str) -> bool {
+    host.parse::<IpAddr>().is_ok()
+}
+
+/// Units that are more likely to be lock names, such as a region or a namespace. No option needs a duration
+/// that short.
+const LIKELY_NAMES: [&str; 2] = ["us", "ns"];
 const DEFAULT_PORT: u16 = 6379;
 /// The largest difference between two port numbers that still suggests servers of the same deployment. Such
 /// servers usually have the same port or consecutive ports.
@@ -169,6 +192,19 @@ mod tests {
             ),
             ("run --node a:1 b:1 c:1 -w 1 h job -- ls", "run --node a:1,b:1,c:1 -w 1h job -- ls"),
             ("status --node a:6379 b:6379 c:6379", "status --node a:6379,b:6379,c:6379"),
+            ("run --at-least 10 Minutes job -- ls", "run --at-least 10minutes job -- ls"),
+            ("run --at-most 1h 30MIN 5 S job -- ls", "run --at-most 1h30min5s job -- ls"),
+            ("run --node h:7001 h:7101 h:7201 job -- ls", "run --node h:7001,h:7101,h:7201 job -- ls"),
+            ("run --node redis://h H:7101 job -- ls", "run --node redis://h,H:7101 job -- ls"),
+            (
+                "run --node 127.0.0.1:1 127.0.0.1:99 job -- ls",
+                "run --node 127.0.0.1:1,127.0.0.1:99 job -- ls",
+            ),
+            ("run --node a.lan:1 b.lan:99 job -- ls", "run --node a.lan:1,b.lan:99 job -- ls"),
+            (
+                "run --node a.x.db.test:1 b.y.db.test:99 j -- ls",
+                "run --node a.x.db.test:1,b.y.db.test:99 j -- ls",
+            ),
             ("status --max-ttl 1 min job", "status --max-ttl 1min job"),
         ] {
             let message = refusal(line).unwrap_or_default();
@@ -197,6 +233,13 @@ mod tests {
             "--node a:6379 https://b:6379 https://c:6379 job",
             "--node a:6379 redis://b:6379",
             "--node a x y z",
+            "--wait 600 us eu",
+            "--wait 600 US EU",
+            "--wait 600 ns db",
+            "--node a.db.test:6379 a.shop.test:443 job",
+            "--node a.db.test:6379 b.db.test job",
+            "--node 10.0.0.1:6379 10.1.0.1:22 job",
+            "--node unix:///a :80 job",
         ] {
             assert_eq!(refusal(&format!("run {options} -- ls --ttl 10 min")), None, "{options}");
         }
