@@ -9,6 +9,11 @@ pub(crate) fn is_url(word: &str) -> bool {
     word.trim_start().split_once("://").is_some_and(|(scheme, _)| is_redis(scheme))
 }
 
+/// Returns whether `word` is the URL of a Unix socket, with the path directly after the scheme.
+pub(crate) fn is_socket(word: &str) -> bool {
+    word.split_once("://").is_some_and(|(scheme, path)| scheme.ends_with("unix") && path.starts_with('/'))
+}
+
 /// Splits a URL or a `host:port` address into its host and its port, without validating it.
 pub(crate) fn host_and_port(url: &str) -> (&str, Option<u16>) {
     let (_, address) = scheme_and_address(url);

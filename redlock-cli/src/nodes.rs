@@ -12,7 +12,7 @@ use redlock_redis_rs::{
 #[cfg(feature = "tls")]
 use crate::tls;
 use crate::{
-    address::{host_and_port, is_url, scheme_and_address},
+    address::{host_and_port, is_socket, is_url, scheme_and_address},
     arguments,
     exit::{Failure, USAGE},
     output::Output,
@@ -68,10 +68,15 @@ pub(crate) fn open_list(
             format!("no servers were given; pass --node URL, or set {NODES_VARIABLE}"),
         ));
     }
-    let may_have_split_password = env_value.contains('@')
+    let may_have_split_password = (node_options.is_empty() && env_value.contains('@'))
         || node_options.iter().any(|value| value.contains('@') && value.contains(','));
-    let hint = if may_have_split_password { ENCODING_HINT } else { "" };
     let open_next = |(position, url): (usize, &&str)| {
+        let may_continue_socket = !is_url(url) && urls[..position].last().is_some_and(|url| is_socket(url));
+        let hint = match (may_have_split_password, may_continue_socket) {
+            (true, _) => ENCODING_HINT,
+            (false, true) => SOCKET_HINT,
+            (false, false) => "",
+        };
         // Report only the entry's position. The entry may contain a password, or be a piece of a password
         // that was split at a comma or a space.
         let invalid_entry =
@@ -80,11 +85,17 @@ pub(crate) fn open_list(
             return Err(Failure::new(USAGE, format!("{source}: entry {}: {QUOTED_MESSAGE}", position + 1)));
         }
         match open_one(url, &open) {
+            Err(OpenError::Url(InvalidUrl::Unencoded)) if is_socket(url) => {
+                Err(invalid_entry(&format!("{SPACE_IN_SOCKET_MESSAGE}; {how_to_separate}")))
+            }
             Err(error @ OpenError::Url(InvalidUrl::Unencoded)) if url.contains('@') => {
                 Err(invalid_entry(&error.to_string()))
             }
             _ if !has_valid_host(url) => {
                 Err(invalid_entry(&format!("{INVALID_HOST_MESSAGE}; {how_to_separate}")))
+            }
+            Err(OpenError::Url(InvalidUrl::Unencoded)) => {
+                Err(invalid_entry(&format!("the address contains a space; {how_to_separate}")))
             }
             opened => opened.map_err(|error| invalid_entry(&error.to_string())),
         }
@@ -164,8 +175,45 @@ const NODES_VARIABLE: &str = "REDLOCK_NODES";
 /// Some editors write this character at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const INVALID_HOST_MESSAGE: &str = "the address contains invalid characters or brackets";
+const SPACE_IN_SOCKET_MESSAGE: &str =
+    "the URL contains a space, which must be written as %20 in a socket path";
+/// The hint that is appended to an error if the entry may be the second half of a socket path.
+const SOCKET_HINT: &str = "; in a socket path, commas and spaces must be percent-encoded (%2C, %20)";
 const QUOTED_MESSAGE: &str = "the address begins with a quotation mark; remove the quotes \
      (`docker --env-file` keeps them as part of the value)";
 /// The hint that is appended to an error if the node list appears to contain credentials.
 const ENCODING_HINT: &str =
     "; in a user name or password, commas, spaces and any of /?#@:% must be percent-encoded (%2C, %20, ...)";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the error message for a `--node` value and a `REDLOCK_NODES` value. Opening does not connect.
+    fn error(option: Option<&str>, env_value: &str) -> Option<String> {
+        let options = Vec::from_iter(option.map(str::to_owned));
+        open_list(&options, env_value, |url| RedisBackend::open(url)).err().map(|failure| failure.message)
+    }
+
+    #[test]
+    fn space_in_a_socket_path_gets_a_hint_to_percent_encode_it() {
+        for url in ["redis+unix:///my dir/redis.sock", "unix:///my dir/a,b.sock"] {
+            for message in [error(Some(url), ""), error(Some(url), "redis://:secret@a"), error(None, url)] {
+                let message = message.unwrap_or_default();
+                assert!(
+                    message.contains(" socket path") && !message.contains("password"),
+                    "{url}: {message}"
+                );
+            }
+            assert_eq!(error(Some(&url.replace(' ', "%20")), ""), None);
+        }
+        let message = error(Some("unix:///my dir/a@b.sock"), "").unwrap_or_default();
+        assert!(message.contains(" socket path") && !message.contains("password"), "{message}");
+    }
+
+    #[test]
+    fn space_in_a_url_without_credentials_is_not_blamed_on_a_password() {
+        let message = error(Some("redis://a/0 redis://b/0"), "").unwrap_or_default();
+        assert!(message.contains("repeat --node") && !message.contains("password"), "{message}");
+    }
+}
