@@ -57,6 +57,8 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
             monitor.acquired(lock.replies());
             let (monitor, redlock, nodes) = (&monitor, &redlock, &nodes);
             let (names, grace) = (names_for_environment(&lock, output), arguments.grace());
+            // All readers share one note, so recording this reader's exit would hide that others still run.
+            let note = note.filter(|_| !arguments.shared);
             let supervisor = Supervisor { arguments, output, monitor, redlock, nodes, names, note, grace };
             supervisor.run(lock, &mut signals).await
         }

@@ -154,3 +154,17 @@ fn key_without_expiry_is_reported_even_with_quiet() {
     assert_eq!((run.code, count_runs(&shared)), (0, 0));
     assert!(run.err.contains("key \"x\" has no expiry"), "{run:?}");
 }
+
+/// All readers share one note, so a reader that has finished must not claim that the job has ended.
+#[test]
+fn finished_reader_does_not_record_its_exit_in_the_shared_note() {
+    let servers = Server::start_some(3);
+    let reader = || CommandLine::new(&servers, "run --shared --at-least 1m x");
+    let mut running = reader().script("echo go >go; exec sleep 60").start();
+    running.wait_for("go");
+    assert_eq!(reader().script("true").finish().code, 0);
+    let status = CommandLine::new(&servers, "status --timeout 20s x").finish();
+    running.signal(Signal::TERM);
+    running.finish();
+    assert!(status.out.contains("held by readers (") && !status.out.contains("ended with"), "{status:?}");
+}
