@@ -358,12 +358,12 @@ impl Verdict {
         match self {
             Self::Free => "free".to_owned(),
             Self::Held { holder, note, nodes } => {
-                format!("held by {} on {nodes} of {all} nodes", describe_holder(holder, note.as_deref()))
+                format!("held by {} on {nodes} of {all} servers", describe_holder(holder, note.as_deref()))
             }
             Self::Undecided { answered } => {
-                format!("undecided: {answered} of {all} nodes answered, but no majority agrees")
+                format!("undecided: {answered} of {all} servers answered, but no majority agrees")
             }
-            Self::NoQuorum { answered } => format!("no quorum: {answered} of {all} nodes answered"),
+            Self::NoQuorum { answered } => format!("no quorum: {answered} of {all} servers answered"),
             Self::Rejected => "rejected: fix the configuration (see the errors below)".to_owned(),
         }
     }

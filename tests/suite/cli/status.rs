@@ -42,12 +42,12 @@ fn holder_is_reported_for_each_node_and_for_the_majority() {
     hold(&servers[1], TOKEN_B);
     let ended = status(&servers, "x");
     assert_eq!(ended.code, 1, "{ended:?}");
-    assert!(ended.out.contains("\"x\": undecided: 3 of 3 nodes answered"), "{}", ended.out);
+    assert!(ended.out.contains("\"x\": undecided: 3 of 3 servers answered"), "{}", ended.out);
 
     hold(&servers[1], TOKEN_A);
     let ended = status(&servers, "x y");
     assert_eq!(ended.code, 75, "{ended:?}");
-    assert!(ended.out.contains("\"x\": held by aaaaaaaa... on 2 of 3 nodes\n"), "{}", ended.out);
+    assert!(ended.out.contains("\"x\": held by aaaaaaaa... on 2 of 3 servers\n"), "{}", ended.out);
     assert!(ended.out.contains("\"y\": free\n"), "{}", ended.out);
     assert!(ended.out.contains(&format!("  {}: held by aaaaaaaa... for another ", servers[0].address())));
     assert!(ended.out.contains(&format!("  {}: free\n", servers[2].address())));
@@ -61,7 +61,7 @@ fn holder_is_reported_for_each_node_and_for_the_majority() {
     servers[1].pause();
     let ended = status_with_timeout("300ms", &servers, "x");
     assert_eq!(ended.code, 69, "{ended:?}");
-    assert!(ended.out.contains("no quorum: 1 of 3 nodes answered"), "{}", ended.out);
+    assert!(ended.out.contains("no quorum: 1 of 3 servers answered"), "{}", ended.out);
     assert!(ended.out.contains("no answer within 300 ms"), "{}", ended.out);
 }
 
@@ -74,7 +74,7 @@ fn key_of_the_wrong_type_does_not_hide_other_resources() {
     }
     let ended = status(&servers, "x list y");
     assert_eq!(ended.code, 78, "{ended:?}");
-    for line in ["\"x\": held by aaaaaaaa... on 3 of 3 nodes\n", "\"list\": rejected", "\"y\": free\n"] {
+    for line in ["\"x\": held by aaaaaaaa... on 3 of 3 servers\n", "\"list\": rejected", "\"y\": free\n"] {
         assert!(ended.out.contains(line), "{line} is not in\n{}", ended.out);
     }
 }
@@ -285,10 +285,22 @@ fn note_attached_to_a_lock_is_shown_to_other_clients_until_release() {
     let urls: Vec<_> =
         servers.iter().map(|server| format!("redis://locker:secret@{}", server.address())).collect();
     let ended = CommandLine::without_nodes("status x").variable("REDLOCK_NODES", &urls.join(" ")).finish();
-    assert!(ended.code == 75 && ended.out.contains("... on 3 of 3 nodes\n"), "{ended:?}");
+    assert!(ended.code == 75 && ended.out.contains("... on 3 of 3 servers\n"), "{ended:?}");
 
     fs::write(holder.path("go"), "").unwrap();
     assert_eq!(holder.finish().code, 0);
     let key_count = |server: &Server| server.command::<u64>(&["DBSIZE"]);
     assert_eq!(servers.iter().map(key_count).sum::<u64>(), 0);
+}
+
+#[test]
+fn library_advice_is_adapted_to_the_command() {
+    let servers = Server::start_some(1);
+    for options in ["x", "--json x"] {
+        let ended = status(&servers, options);
+        assert!(ended.out.contains("when it restarts; use --max-ttl, or enable"), "{ended:?}");
+    }
+    servers[0].command::<()>(&["SET", "x", "data"]);
+    let ended = CommandLine::new(&servers, "run --no-wait x").script("true").finish();
+    assert!(ended.err.contains("use a different name") && !ended.err.contains("prefix"), "{ended:?}");
 }
