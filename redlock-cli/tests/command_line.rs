@@ -377,7 +377,7 @@ fn completions_are_generated_for_each_shell() {
 fn bash_completes_subcommands_and_options() {
     let script = String::from_utf8(redlock(&["completions", "bash"]).stdout).expect("UTF-8");
     for (words, expected) in
-        [("redlock r", "run"), ("redlock run --kil", "--kill-after"), ("redlock co", "completions")]
+        [("redlock r", "run"), ("redlock run --kill-a", "--kill-after"), ("redlock co", "completions")]
     {
         let complete = r#"eval "$1"; COMP_WORDS=($2); COMP_CWORD=$((${#COMP_WORDS[@]} - 1))
             _redlock redlock "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"; echo "${COMPREPLY[@]}""#;
