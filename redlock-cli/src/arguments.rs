@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::{ffi::OsString, time::Duration};
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use redlock_redis_rs::MAX_TTL;
 
@@ -53,7 +53,7 @@ pub(crate) enum NotRun {
 /// Runs commands under a distributed lock on independent Redis or Valkey servers (the Redlock algorithm).
 #[derive(Debug, Parser)]
 #[command(name = "redlock", version, max_term_width = 100, arg_required_else_help = false)]
-#[command(after_help = help::SHORT, after_long_help = help::long(&help::RUN))]
+#[command(after_help = help::SHORT)]
 struct Arguments {
     #[command(subcommand)]
     action: Action,
@@ -83,69 +83,14 @@ pub(crate) enum Action {
 #[derive(Debug, Args)]
 #[command(after_help = help::SHORT, after_long_help = help::long(&help::RUN))]
 pub(crate) struct Run {
-    /// Which nodes to ask.
-    #[command(flatten)]
-    pub(crate) nodes: Nodes,
-
     /// The names to lock. Each name is a key on every server. Several names are locked together or not at
     /// all, unless you pass --any.
     #[arg(required = true, value_name = "RESOURCE")]
     pub(crate) resources: Vec<String>,
 
-    /// Lock any one of the names that is free. REDLOCK_RESOURCES tells the command which name was locked.
-    #[arg(long)]
-    pub(crate) any: bool,
-
-    /// Let up to NUMBER commands run at once across all machines (a semaphore).
-    ///
-    /// Each command holds one of the locks RESOURCE:permit:1, RESOURCE:permit:2 and so on. REDLOCK_RESOURCES
-    /// tells the command which permit it holds.
-    #[arg(long, value_name = "NUMBER", conflicts_with = "any", value_parser = clap::value_parser!(u32).range(1..=MAX_PERMITS))]
-    pub(crate) permits: Option<u32>,
-
-    /// Acquire the lock as a reader (a read-write lock).
-    ///
-    /// Any number of runs with --shared can hold the lock at once. A run without --shared waits for all
-    /// readers to finish, and then excludes them.
-    #[arg(long, conflicts_with_all = ["any", "permits", "fenced"])]
-    pub(crate) shared: bool,
-
     /// The command to run, and its arguments.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
-
-    /// The lock's time to live [default: 30s, or --at-least if that is shorter].
-    ///
-    /// redlock keeps extending the lock, so the TTL does not limit how long the command may run. It limits
-    /// how long the lock blocks other clients if this machine crashes.
-    #[arg(long, value_name = "TIME", value_parser = ttl)]
-    pub(crate) ttl: Option<Duration>,
-
-    /// Turn on the restart guard. TIME is the longest TTL that any client uses on these servers [default: no
-    /// guard].
-    ///
-    /// A server that restarts may have forgotten locks. With the guard, a server cannot vote on new locks
-    /// until it has been running for TIME.
-    #[arg(long, value_name = "TIME", value_parser = ttl)]
-    pub(crate) max_ttl: Option<Duration>,
-
-    /// Pass a fencing token to the command in REDLOCK_FENCE.
-    ///
-    /// The token is a number that increases with each holder of the lock. The command should send it with
-    /// every write, so that the data store can reject late writes from a previous holder.
-    #[arg(long)]
-    pub(crate) fenced: bool,
-
-    /// Store TEXT next to the lock, to tell others who holds it [default: the start time].
-    ///
-    /// The note also contains the host name and the process ID. `redlock status` shows it, and so does a run
-    /// that finds the lock held. Any Redis user who can read the keys can read the note.
-    #[arg(long, value_name = "TEXT")]
-    pub(crate) note: Option<String>,
-
-    /// Do not store a note next to the lock.
-    #[arg(long, conflicts_with = "note")]
-    pub(crate) no_note: bool,
 
     /// Give up if the lock is not acquired within TIME. 0 is the same as --no-wait [default: wait forever].
     #[arg(short, long, value_name = "TIME", value_parser = duration)]
@@ -155,39 +100,16 @@ pub(crate) struct Run {
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
-    /// The delay between attempts, with a random jitter of up to 50% [default: 200ms, growing to 3.2s while
-    /// the servers send release notifications].
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    pub(crate) retry_delay: Option<Duration>,
+    /// The lock's time to live [default: 30s, or --at-least if that is shorter].
+    ///
+    /// redlock keeps extending the lock, so the TTL does not limit how long the command may run. It limits
+    /// how long the lock blocks other clients if this machine crashes.
+    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    pub(crate) ttl: Option<Duration>,
 
     /// The exit code to use if another client holds the lock.
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = crate::exit::TAKEN)]
     pub(crate) conflict_exit_code: u8,
-
-    /// How long to wait between SIGTERM and SIGKILL when stopping the command [default: a third of the TTL].
-    ///
-    /// If the lock is lost or the command has crashed, redlock waits for at most a third of the TTL.
-    #[arg(short, long, value_name = "TIME", value_parser = duration)]
-    pub(crate) kill_after: Option<Duration>,
-
-    /// Hold the lock for at least TIME after acquiring it, even if the command ends sooner.
-    ///
-    /// Use this to run a scheduled job on only one machine, although the machines start it at slightly
-    /// different times. redlock still exits when the command ends, and the lock expires later. Choose a time
-    /// that is shorter than the interval between runs.
-    #[arg(long, value_name = "TIME", value_parser = ttl)]
-    pub(crate) at_least: Option<Duration>,
-
-    /// Stop the command after TIME, and exit with 124. A longer --at-least still keeps the lock held.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
-    pub(crate) at_most: Option<Duration>,
-
-    /// Let the command use the terminal.
-    ///
-    /// The command stays in the caller's process group. redlock can then stop only the command itself, and
-    /// not the processes that the command started.
-    #[arg(long)]
-    pub(crate) foreground: bool,
 
     /// Print what happens to the lock, and each server's reply whenever it changes.
     #[arg(short, long)]
@@ -196,6 +118,104 @@ pub(crate) struct Run {
     /// Do not report that another client holds the lock, or that a minority of the servers is failing.
     #[arg(short, long)]
     pub(crate) quiet: bool,
+
+    /// Hold the lock for at least TIME after acquiring it, even if the command ends sooner.
+    ///
+    /// Use this to run a scheduled job on only one machine, although the machines start it at slightly
+    /// different times. redlock still exits when the command ends, and the lock expires later. Choose a time
+    /// that is shorter than the interval between runs.
+    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    #[arg(help_heading = "Time limits")]
+    pub(crate) at_least: Option<Duration>,
+
+    /// Stop the command after TIME, and exit with 124. A longer --at-least still keeps the lock held.
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(help_heading = "Time limits")]
+    pub(crate) at_most: Option<Duration>,
+
+    /// Which processes get forwarded signals and the first SIGTERM.
+    ///
+    /// Use mixed for a service that stops its own workers, and group for a shell script. In both modes, the
+    /// remaining processes are stopped after the command, and SIGKILL reaches all of them.
+    #[arg(long, value_name = "MODE", value_enum, default_value_t = KillMode::Group)]
+    #[arg(help_heading = "Signals and terminal")]
+    pub(crate) kill_mode: KillMode,
+
+    /// How long to wait between SIGTERM and SIGKILL when stopping the command [default: a third of the TTL].
+    ///
+    /// If the lock is lost or the command has crashed, redlock waits for at most a third of the TTL.
+    #[arg(short, long, value_name = "TIME", value_parser = duration)]
+    #[arg(help_heading = "Signals and terminal")]
+    pub(crate) kill_after: Option<Duration>,
+
+    /// Let the command use the terminal.
+    ///
+    /// The command stays in the caller's process group. redlock can then stop only the command itself, and
+    /// not the processes that the command started.
+    #[arg(long)]
+    #[arg(help_heading = "Signals and terminal")]
+    pub(crate) foreground: bool,
+
+    /// Lock any one of the names that is free. REDLOCK_RESOURCES tells the command which name was locked.
+    #[arg(long)]
+    #[arg(help_heading = "Kinds of lock")]
+    pub(crate) any: bool,
+
+    /// Let up to NUMBER commands run at once across all machines (a semaphore).
+    ///
+    /// Each command holds one of the locks RESOURCE:permit:1, RESOURCE:permit:2 and so on. REDLOCK_RESOURCES
+    /// tells the command which permit it holds.
+    #[arg(long, value_name = "NUMBER", conflicts_with = "any", value_parser = clap::value_parser!(u32).range(1..=MAX_PERMITS))]
+    #[arg(help_heading = "Kinds of lock")]
+    pub(crate) permits: Option<u32>,
+
+    /// Acquire the lock as a reader (a read-write lock).
+    ///
+    /// Any number of runs with --shared can hold the lock at once. A run without --shared waits for all
+    /// readers to finish, and then excludes them.
+    #[arg(long, conflicts_with_all = ["any", "permits", "fenced"])]
+    #[arg(help_heading = "Kinds of lock")]
+    pub(crate) shared: bool,
+
+    /// Pass a fencing token to the command in REDLOCK_FENCE.
+    ///
+    /// The token is a number that increases with each holder of the lock. The command should send it with
+    /// every write, so that the data store can reject late writes from a previous holder.
+    #[arg(long)]
+    #[arg(help_heading = "Kinds of lock")]
+    pub(crate) fenced: bool,
+
+    /// Turn on the restart guard. TIME is the longest TTL that any client uses on these servers [default: no
+    /// guard].
+    ///
+    /// A server that restarts may have forgotten locks. With the guard, a server cannot vote on new locks
+    /// until it has been running for TIME. TIME also limits --ttl and --at-least.
+    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    #[arg(help_heading = "Advanced")]
+    pub(crate) max_ttl: Option<Duration>,
+
+    /// The delay between attempts, with a random jitter of up to 50% [default: 200ms, growing to 3.2s while
+    /// the servers send release notifications].
+    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(help_heading = "Advanced")]
+    pub(crate) retry_delay: Option<Duration>,
+
+    /// Store TEXT next to the lock, to tell others who holds it [default: the start time].
+    ///
+    /// The note also contains the host name and the process ID. `redlock status` shows it, and so does a run
+    /// that finds the lock held. Any Redis user who can read the keys can read the note.
+    #[arg(long, value_name = "TEXT")]
+    #[arg(help_heading = "Advanced")]
+    pub(crate) note: Option<String>,
+
+    /// Do not store a note next to the lock.
+    #[arg(long, conflicts_with = "note")]
+    #[arg(help_heading = "Advanced")]
+    pub(crate) no_note: bool,
+
+    /// Which nodes to ask.
+    #[command(flatten)]
+    pub(crate) nodes: Nodes,
 }
 
 impl Run {
@@ -235,6 +255,15 @@ impl Run {
     pub(crate) fn ttl(&self) -> Duration {
         self.ttl.unwrap_or_else(|| self.at_least.map_or(DEFAULT_TTL, |least| least.min(DEFAULT_TTL)))
     }
+}
+
+/// Which processes get forwarded signals and the first SIGTERM. The name comes from systemd's `KillMode=`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum KillMode {
+    /// The command and the processes that it started
+    Group,
+    /// Only the command
+    Mixed,
 }
 
 /// Shows the health of the servers, and who holds the given locks.
@@ -286,22 +315,22 @@ pub(crate) struct Nodes {
     /// For several servers, separate them with commas or repeat the option. To keep passwords out of the
     /// process list, put the servers in the environment variable REDLOCK_NODES instead, separated by commas
     /// or spaces.
-    #[arg(long = "node", value_name = "URL")]
+    #[arg(long = "node", value_name = "URL", display_order = 0)]
     pub(crate) urls: Vec<String>,
 
     /// A PEM file with the CA certificates that verify rediss:// servers [default: the system's CAs].
     #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "TLS")]
     pub(crate) cacert: Option<PathBuf>,
 
     /// A PEM file with the client certificate, for servers that require one.
     #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE", requires = "key")]
+    #[arg(long, value_name = "FILE", requires = "key", help_heading = "TLS")]
     pub(crate) cert: Option<PathBuf>,
 
     /// A PEM file with the private key for --cert.
     #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE", requires = "cert")]
+    #[arg(long, value_name = "FILE", requires = "cert", help_heading = "TLS")]
     pub(crate) key: Option<PathBuf>,
 }
 
@@ -393,6 +422,18 @@ mod tests {
     #[test]
     fn clap_definitions_are_consistent() {
         Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn help_of_run_groups_its_options_and_the_main_help_is_an_overview() {
+        let help = |line: &str| match parse(line.split(' ').map(OsString::from)) {
+            Err(NotRun::Help(text)) => text,
+            other => panic!("{other:?}"),
+        };
+        let run = help("redlock run --help");
+        let order = ["\nOptions:", "--node <", "--wait <", "\nTime limits:", "--kill-mode <", "\nAdvanced:"];
+        assert!(order.map(|text| run.find(text).expect(text)).is_sorted(), "{run}");
+        assert!(!help("redlock --help").contains("Examples:"));
     }
 
     #[test]

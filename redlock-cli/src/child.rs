@@ -35,9 +35,12 @@ use rustix::{
 use tokio::{process::Child, time::sleep};
 
 use crate::{
+    arguments::Run,
     exit::{self, Failure, LOST, NOT_EXECUTABLE, NOT_FOUND, OS_ERROR},
-    process_tree::{Job, ProcessTree, Target, scan_interval},
-    processes::{children, current_exe_command, now, reap_group, stat},
+    output::Output,
+    process_tree::{Job, ProcessTree, scan_interval},
+    processes::{children, current_exe_command, now, reap_group, reap_orphans, signal_bit, stat},
+    target::Target,
     usage::is_shell_line,
 };
 
@@ -51,21 +54,22 @@ pub(crate) struct ChildProcess {
     /// The exit status of the command's own process, and the time at which the exit was noticed.
     exit: Option<(ExitStatus, Duration)>,
     /// The termination signals that have been sent to the command, with the most recent last.
-    pub(crate) stop_signals: Vec<Signal>,
+    stop_signals: Vec<Signal>,
 }
 
 impl ChildProcess {
-    /// Spawns the child process, which does not execute `command` until `open_gate` is called.
+    /// Spawns the child process, which does not execute the command until `open_gate` is called.
     ///
     /// The child inherits the environment of this process. Each entry of `environment` sets a variable, or
-    /// removes it if the value is `None`. Unless `foreground` is set, the child gets its own process group,
+    /// removes it if the value is `None`. Without `--foreground`, the child gets its own process group,
     /// so that signals also reach the processes that it starts.
     pub(crate) fn prepare(
-        command: &[OsString],
+        arguments: &Run,
         environment: impl IntoIterator<Item = (&'static str, Option<String>)>,
-        foreground: bool,
         holder: String,
+        output: &Output,
     ) -> Result<Self, Failure> {
+        let &Run { ref command, foreground, kill_mode, .. } = arguments;
         let spawn_failure = |error| cannot_run(command, &error);
         let (gate, input) = UnixStream::pair().map_err(spawn_failure)?;
         let mut process = current_exe_command().map_err(spawn_failure)?;
@@ -83,11 +87,13 @@ impl ChildProcess {
         // close and print a misleading error of its own.
         let child =
             tokio::process::Command::from(process).kill_on_drop(true).spawn().map_err(spawn_failure)?;
-        let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        let pid = pid.ok_or_else(|| Failure::new(OS_ERROR, "cannot determine the command's process ID"))?;
-        let command = if foreground { Target::Process(pid) } else { Target::Group(pid) };
-        let start = stat(pid.as_raw_pid()).map_or(0, |process| process.id.start);
-        let tree = ProcessTree::new(Job { command, start, holder }, stat(getpid().as_raw_pid()));
+        let target = if foreground { Target::process } else { Target::group };
+        let command = child.id().and_then(|id| target(i32::try_from(id).ok()?));
+        let command =
+            command.ok_or_else(|| Failure::new(OS_ERROR, "cannot determine the command's process ID"))?;
+        let start = stat(command.pid().as_raw_pid()).map_or(0, |process| process.id.start);
+        let job = Job { command, start, holder, kill_mode };
+        let tree = ProcessTree::new(job, stat(getpid().as_raw_pid()), output.clone());
         Ok(Self { child, gate, tree, exit: None, stop_signals: Vec::new() })
     }
 
@@ -128,12 +134,12 @@ impl ChildProcess {
             self.child.wait().await.unwrap_or_else(|_| ExitStatus::from_raw(i32::from(u8::MAX) << 8));
         let (_, exited_at) = *self.exit.get_or_insert((status, now()));
         let was_sent = |number| self.stop_signals.iter().any(|signal| signal.as_raw() == number);
-        if !status.signal().is_none_or(was_sent) {
+        if !killed_by(status).is_none_or(was_sent) {
             self.tree.scan();
             return status;
         }
         while let Some(&signal) = self.stop_signals.last() {
-            reap(&mut self.child, self.tree.job.command);
+            self.reap();
             self.tree.scan();
             if self.tree.remaining().is_none() {
                 break;
@@ -149,7 +155,7 @@ impl ChildProcess {
 
     /// Returns whether the command was asked to end or was killed, as opposed to exiting by itself.
     pub(crate) fn was_stopped(&self) -> bool {
-        !self.stop_signals.is_empty() || self.exit.is_some_and(|(status, _)| status.signal().is_some())
+        !self.stop_signals.is_empty() || self.exit.is_some_and(|(status, _)| killed_by(status).is_some())
     }
 
     /// Returns a process or group of the job that is still running after the command was stopped or killed.
@@ -165,12 +171,32 @@ impl ChildProcess {
         pids.map(|pid| pid.to_string()).collect()
     }
 
-    /// Sends a signal to the command's group, or to the rest of the job if the command has exited.
-    pub(crate) fn signal(&mut self, signal: Signal) -> rustix::io::Result<()> {
-        if self.exit.is_none() { self.tree.signal_command(signal) } else { self.tree.signal_all(signal) }
+    /// Records that the job has been asked to end with `signal`, unless the command ignores that signal.
+    pub(crate) fn request_stop(&mut self, signal: Signal) {
+        let command = stat(self.pid().as_raw_pid()).filter(|_| self.exit.is_none());
+        if command.is_none_or(|command| command.ignored & signal_bit(signal) == 0) {
+            self.stop_signals.retain(|earlier| *earlier != signal);
+            self.stop_signals.push(signal);
+        }
     }
 
-    /// Sends SIGTERM to the whole job.
+    /// Sends a signal to the command as `--kill-mode` says, or to the rest of the job if the command has
+    /// exited. SIGSTOP and SIGCONT reach the command's group in either mode, because no worker may keep
+    /// running while the lock is not extended.
+    pub(crate) fn signal(&mut self, signal: Signal) -> rustix::io::Result<()> {
+        match signal {
+            _ if self.exit.is_some() => self.tree.signal_all(signal),
+            Signal::STOP | Signal::CONT => self.tree.signal(self.tree.job.command, signal),
+            _ => self.tree.signal(self.tree.first_recipient(), signal),
+        }
+    }
+
+    /// Reaps the job's processes that have exited.
+    pub(crate) fn reap(&mut self) {
+        reap(&mut self.child, self.tree.job.command, self.tree.watchdog);
+    }
+
+    /// Asks the job to end with [`ProcessTree::terminate`].
     pub(crate) fn terminate(&mut self) {
         self.stop_signals.push(Signal::TERM);
         self.tree.terminate();
@@ -179,14 +205,14 @@ impl ChildProcess {
     /// Stops the job with [`ProcessTree::stop`], and returns whether it has ended.
     pub(crate) async fn stop(&mut self, deadline: Duration) -> bool {
         self.terminate();
-        let command = self.tree.job.command;
-        self.tree.stop(deadline, || reap(&mut self.child, command)).await
+        let (command, watchdog) = (self.tree.job.command, self.tree.watchdog);
+        self.tree.stop(deadline, || reap(&mut self.child, command, watchdog)).await
     }
 
     /// Waits up to `timeout` for the job to end, and returns whether it has ended.
     pub(crate) async fn ends_within(&mut self, timeout: Duration) -> bool {
-        let command = self.tree.job.command;
-        self.tree.wait_until(now() + timeout, || reap(&mut self.child, command)).await;
+        let (command, watchdog) = (self.tree.job.command, self.tree.watchdog);
+        self.tree.wait_until(now() + timeout, || reap(&mut self.child, command, watchdog)).await;
         self.tree.remaining().is_none()
     }
 
@@ -202,11 +228,21 @@ impl ChildProcess {
     }
 }
 
-/// Reaps the command and then its group. Without `/proc`, their zombies would count as running processes.
-fn reap(child: &mut Child, command: Target) {
-    if let (Ok(Some(_)), Target::Group(group)) = (child.try_wait(), command) {
-        reap_group(group);
+/// Reaps the command and its orphans. A zombie would look like a running process to a script that waits for
+/// it, and also to `redlock run` if there is no `/proc`.
+fn reap(child: &mut Child, command: Target, watchdog: Option<Pid>) {
+    if matches!(child.try_wait(), Ok(Some(_))) && command.is_group() {
+        reap_group(command.pid());
     }
+    reap_orphans(&[Some(command.pid()), watchdog]);
+}
+
+/// Returns the number of the signal that killed the command, or that made a program crash which the command
+/// ran. A start script reports such a crash with the exit code 128+N.
+pub(crate) fn killed_by(status: ExitStatus) -> Option<i32> {
+    let crashes = [Signal::ABORT, Signal::BUS, Signal::FPE, Signal::ILL, Signal::KILL, Signal::SEGV];
+    let is_reported = |signal: &i32| status.code() == Some(exit::for_signal(*signal).into());
+    status.signal().or_else(|| crashes.map(Signal::as_raw).into_iter().find(is_reported))
 }
 
 /// Implements `redlock start`: waits for the gate to open, and then executes the command. Returns only on

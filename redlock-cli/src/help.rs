@@ -37,6 +37,7 @@ Examples:
   redlock run --wait 5m --at-most 1h deploy:shop deploy:db -- ./deploy.sh production
   redlock run --any gpu:0 gpu:1 gpu:2 -- ./train.sh
   redlock run --permits 5 exports -- ./export.sh
+  redlock run --kill-mode mixed service:web -- gunicorn app:app
   redlock status nightly-report";
 
 const EXIT_CODES: &str = "\
@@ -75,9 +76,9 @@ daemons are not. On other systems, only the command's process group is stopped. 
 SIGKILL, for example because it belongs to another user, redlock holds the lock until that process exits.
 
 Signals such as SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to the \
-command's process group. If the command exits after one of the first four, its remaining processes get \
-SIGTERM, and the lock is held until they have exited. On Linux, a signal that was ignored when redlock \
-started, as under nohup, stays ignored.";
+command's process group, or only to the command with --kill-mode mixed. If the command exits after one of \
+the first four, and did not ignore it, its remaining processes get SIGTERM, and the lock is held until they \
+have exited. On Linux, a signal that was ignored when redlock started, as under nohup, stays ignored.";
 
 const ENVIRONMENT: &str = "\
 redlock sets these environment variables for the command:

@@ -27,6 +27,7 @@ mod status;
 mod stop_reason;
 mod stray_words;
 mod supervisor;
+mod target;
 #[cfg(feature = "tls")]
 mod tls;
 mod usage;

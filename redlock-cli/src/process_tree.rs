@@ -4,7 +4,7 @@
 //!
 //! A job consists of the command's process group, the orphans that the command has left in the session of
 //! `redlock run`, and all of their descendants. An orphan in another session is a daemon and does not belong
-//! to the job, unless it still had its parent when the job began to stop. Without a usable `/proc`, only the
+//! to the job, unless it still had its parent when the job was signalled. Without a usable `/proc`, only the
 //! command's process group is known.
 //!
 //! Once the lock has expired, every signal to the job is replaced by SIGKILL. SIGCONT would wake a suspended
@@ -12,20 +12,22 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
+    mem,
     time::Duration,
 };
 
 use rustix::{
     io::Errno,
-    process::{
-        Pid, Signal, getpid, getppid, kill_process, kill_process_group, test_kill_process,
-        test_kill_process_group,
-    },
+    process::{Pid, Signal, getpid, getppid},
 };
 use tokio::time::sleep;
 
-use crate::processes::{self, ProcessId, Stat, now};
+use crate::{
+    arguments::KillMode,
+    output::Output,
+    processes::{self, ProcessId, Stat, now},
+    target::Target,
+};
 
 /// The information needed to find the processes of a job. The supervisor sends it to the watchdog.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +38,15 @@ pub(crate) struct Job {
     pub(crate) start: u64,
     /// The prefix of the lock's token, which the command's descendants inherit in `REDLOCK_HOLDERS`.
     pub(crate) holder: String,
+    pub(crate) kill_mode: KillMode,
+}
+
+/// How much of a job has been sent SIGTERM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Terminated {
+    Nothing,
+    Command,
+    Job,
 }
 
 /// The processes of a job, as of the last [`scan`](Self::scan).
@@ -48,16 +59,17 @@ pub(crate) struct ProcessTree {
     supervisor: Option<Stat>,
     /// The watchdog is a child of the supervisor too, but it is not part of the job.
     pub(crate) watchdog: Option<Pid>,
-    /// Every process that a scan has found in the job. A process stays in this set even after its parent
-    /// exits.
+    /// The processes that the last scan found in the job.
+    found: BTreeSet<ProcessId>,
+    /// The processes that were in the job when it was signalled. They stay in the job even if they lose their
+    /// parents, because the signal may have killed those parents.
     pub(crate) members: BTreeSet<ProcessId>,
-    /// The orphans that were classified as daemons, and that are therefore not stopped with the job.
-    daemons: BTreeSet<ProcessId>,
-    /// Whether any part of the job has been sent SIGTERM. From then on, new orphans count as members instead
-    /// of daemons, because the signal may have killed their parents.
-    is_ending: bool,
-    /// Whether the whole job has been sent SIGTERM.
-    pub(crate) is_terminated: bool,
+    /// Whether the command's own process is running.
+    command_runs: bool,
+    terminated: Terminated,
+    /// Whether the user has been told about SIGKILL, or will be told by another process.
+    pub(crate) reported_kill: bool,
+    output: Output,
     /// The process groups and single processes to signal in order to reach every running member. The
     /// command's own group comes first.
     targets: Vec<Target>,
@@ -66,35 +78,35 @@ pub(crate) struct ProcessTree {
 }
 
 impl ProcessTree {
-    pub(crate) fn new(job: Job, supervisor: Option<Stat>) -> Self {
+    pub(crate) fn new(job: Job, supervisor: Option<Stat>, output: Output) -> Self {
         Self {
             job,
             valid_until: Duration::ZERO,
             supervisor,
             watchdog: None,
             members: BTreeSet::new(),
-            daemons: BTreeSet::new(),
-            is_ending: false,
-            is_terminated: false,
+            found: BTreeSet::new(),
+            command_runs: true,
+            terminated: Terminated::Nothing,
+            reported_kill: false,
+            output,
             targets: Vec::new(),
             ignored: 0,
         }
     }
 
     /// Updates the tree, reading `/proc` once.
-    ///
-    /// Call this before sending a signal that may end a parent, because its children in other sessions would
-    /// look like daemons afterwards.
     pub(crate) fn scan(&mut self) {
-        let command = self.job.command;
-        let Target::Group(group) = command else {
-            let has_exited = processes::stat(command.pid().as_raw_pid())
-                .is_some_and(|process| process.is_dead || process.id.start != self.job.start);
-            self.targets = Vec::from_iter((command.exists() && !has_exited).then_some(command));
+        let (command, group) = (self.job.command, self.job.command.pid());
+        let has_exited = processes::stat(command.pid().as_raw_pid())
+            .is_some_and(|process| process.is_dead || process.id.start != self.job.start);
+        self.command_runs = command.leader().exists() && !has_exited;
+        if !command.is_group() {
+            self.targets = Vec::from_iter(self.command_runs.then_some(command));
             return;
-        };
+        }
         let all: Vec<_> = processes::all().collect();
-        self.add_members(&all);
+        self.found = self.find_job(&all);
         let in_group = || all.iter().filter(|process| process.group == group.as_raw_pid());
         let masks = in_group().filter(|process| !process.is_dead).map(|process| process.ignored);
         let ignored = masks.reduce(|all, mask| all & mask);
@@ -103,54 +115,65 @@ impl ProcessTree {
         // exited. Do not trust `/proc` if PID 1 is invisible, because it then hides the processes of other
         // users.
         let only_zombies = ignored.is_none() && in_group().next().is_some() && processes::stat(1).is_some();
-        let running = all.iter().filter(|process| !process.is_dead && self.members.contains(&process.id));
+        let running = all.iter().filter(|process| !process.is_dead && self.found.contains(&process.id));
         let others = running.filter(|process| process.group != group.as_raw_pid());
-        let others: BTreeSet<_> = others.map(|process| self.target_id(process)).collect();
+        let others: BTreeSet<_> =
+            others.filter_map(|process| self.target_of(process)).map(Target::as_raw).collect();
         let own = (command.exists() && !only_zombies).then_some(command);
         self.targets = own.into_iter().chain(others.into_iter().filter_map(Target::from_raw)).collect();
     }
 
-    /// Returns the `pid` argument for kill(2) that reaches `member`.
+    /// Makes the processes of the last scan permanent members of the job, unless the job is already cleaning
+    /// up after SIGTERM. A daemon that the cleanup starts must not become a member.
+    ///
+    /// Call this before sending a signal that may end a parent, because its children in other sessions would
+    /// look like daemons afterwards.
+    pub(crate) fn remember_members(&mut self) {
+        if self.terminated < Terminated::Job {
+            self.members.extend(&self.found);
+        }
+    }
+
+    /// Returns the target that reaches `member`.
     ///
     /// Normally this is the member's process group, which also covers children forked since the scan. A
     /// member that has joined the supervisor's group is signalled individually, so that the supervisor is not
     /// hit too.
-    fn target_id(&self, member: &Stat) -> i32 {
+    fn target_of(&self, member: &Stat) -> Option<Target> {
         let in_supervisor_group = self.supervisor.is_some_and(|supervisor| supervisor.group == member.group);
-        if in_supervisor_group { member.id.pid } else { -member.group }
+        Target::group(member.group).filter(|_| !in_supervisor_group).or(Target::process(member.id.pid))
     }
 
-    /// Adds the processes in `all` that belong to the job to `members`. The module documentation gives the
-    /// rules.
-    fn add_members(&mut self, all: &[Stat]) {
-        let Some(supervisor) = self.supervisor else { return };
+    /// Returns the processes in `all` that belong to the job. The module documentation gives the rules.
+    fn find_job(&self, all: &[Stat]) -> BTreeSet<ProcessId> {
+        let mut job = BTreeSet::new();
+        let Some(supervisor) = self.supervisor else { return job };
         let supervisor_exists = all.iter().any(|process| process.id == supervisor.id);
         // If the supervisor was killed, the job's orphans have the same new parent as the watchdog. Only
         // their environment tells them apart from that parent's other children.
         let new_parent = getppid().filter(|_| self.watchdog == Some(getpid())).map(Pid::as_raw_pid);
         let mut children = BTreeMap::<_, Vec<_>>::new();
         let mut found = Vec::new();
-        for process in all.iter().filter(|process| self.may_belong(process)).collect::<Vec<_>>() {
+        for process in all.iter().filter(|process| self.may_belong(process)) {
             let is_adopted = supervisor_exists && process.parent == supervisor.id.pid;
             let in_session = process.session == supervisor.session;
             if self.members.contains(&process.id)
                 || process.group == self.job.command.pid().as_raw_pid()
-                || is_adopted && (in_session || self.is_ending && !self.daemons.contains(&process.id))
+                || is_adopted && in_session
                 || in_session
                     && new_parent == Some(process.parent)
                     && processes::inherits(process.id, HOLDERS_VARIABLE, &self.job.holder)
             {
                 found.push(process.id);
-            } else if is_adopted {
-                self.daemons.insert(process.id);
             } else {
                 children.entry(process.parent).or_default().push(process.id);
             }
         }
         while let Some(member) = found.pop() {
-            self.members.insert(member);
+            job.insert(member);
             found.extend(children.remove(&member.pid).into_iter().flatten());
         }
+        job
     }
 
     /// Returns `false` for processes that cannot be part of the job: the watchdog, and any process older than
@@ -164,33 +187,78 @@ impl ProcessTree {
         self.targets.first().copied()
     }
 
-    /// Returns whether a process in the command's group may still be reacting to `signal`.
+    /// Returns whether a process in the command's group may still be reacting to `signal`, which was
+    /// forwarded to the command. With `--kill-mode mixed`, the group has not received the signal.
     pub(crate) fn may_be_handling(&self, signal: Signal) -> bool {
-        self.remaining() == Some(self.job.command) && self.ignored & processes::signal_bit(signal) == 0
+        self.remaining() == Some(self.first_recipient()) && self.ignored & processes::signal_bit(signal) == 0
     }
 
-    /// Sends a signal to the command and its process group.
-    pub(crate) fn signal_command(&mut self, signal: Signal) -> Result<(), Errno> {
-        self.is_ending |= signal == Signal::TERM;
-        self.job.command.signal(signal, self.valid_until)
+    /// Returns the target of forwarded signals.
+    pub(crate) fn first_recipient(&self) -> Target {
+        match self.job.kill_mode {
+            KillMode::Group => self.job.command,
+            KillMode::Mixed => self.job.command.leader(),
+        }
+    }
+
+    /// Sends `signal` to `target`, or SIGKILL if the lock has expired. It is not an error if the target no
+    /// longer exists.
+    pub(crate) fn signal(&mut self, target: Target, signal: Signal) -> Result<(), Errno> {
+        let signal = if now() < self.valid_until { signal } else { Signal::KILL };
+        match target.signal(signal) {
+            Ok(()) if signal == Signal::KILL => self.report_kill(),
+            Ok(()) | Err(Errno::SRCH) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Sends a signal to the whole job. If signalling one group fails, the other groups are still signalled,
     /// and the first error is returned.
     pub(crate) fn signal_all(&mut self, signal: Signal) -> Result<(), Errno> {
-        self.is_ending |= signal == Signal::TERM;
         let results: Vec<_> =
-            self.targets.iter().map(|target| target.signal(signal, self.valid_until)).collect();
+            self.targets.clone().into_iter().map(|target| self.signal(target, signal)).collect();
         results.into_iter().collect()
     }
 
-    /// Sends SIGTERM to the whole job, unless that has been done already.
+    /// Tells the user that the job was sent SIGKILL, unless that has been done already.
+    pub(crate) fn report_kill(&mut self) {
+        if !mem::replace(&mut self.reported_kill, true) {
+            let expired = now() >= self.valid_until;
+            let cause =
+                if expired { "the lock has expired" } else { "it did not exit in time after SIGTERM" };
+            self.output.print(format!("sent SIGKILL to the job, because {cause}"));
+        }
+    }
+
+    /// Sends SIGTERM to the whole job, unless that has been done already. With `--kill-mode mixed`, only the
+    /// command gets SIGTERM while it runs, and a call after its exit signals the rest of the job.
     pub(crate) fn terminate(&mut self) {
-        if !self.is_terminated {
-            self.is_terminated = true;
-            let _ = self.signal_all(Signal::TERM);
-            // A suspended process handles SIGTERM only once it continues.
-            let _ = self.signal_all(Signal::CONT);
+        let due = self.termination_due();
+        if self.terminated >= due {
+            return;
+        }
+        self.remember_members();
+        self.terminated = due;
+        let _ = match due {
+            Terminated::Command => self.signal(self.first_recipient(), Signal::TERM),
+            _ => self.signal_all(Signal::TERM),
+        };
+        // A suspended process handles SIGTERM only once it continues.
+        let _ = self.signal_all(Signal::CONT);
+    }
+
+    /// Records that another process has sent the first SIGTERM, so that `terminate` does not repeat it.
+    pub(crate) fn assume_terminated(&mut self) {
+        self.terminated = self.termination_due();
+    }
+
+    /// Returns how much of the job gets SIGTERM if it is stopped now.
+    fn termination_due(&self) -> Terminated {
+        if self.job.kill_mode == KillMode::Mixed && self.command_runs {
+            Terminated::Command
+        } else {
+            Terminated::Job
         }
     }
 
@@ -205,6 +273,7 @@ impl ProcessTree {
         while self.remaining().is_some() && give_up_at.is_none_or(|at| now() < at) {
             // Send SIGKILL before scanning again, because a scan takes time and the lock is about to expire.
             let _ = self.signal_all(Signal::KILL);
+            self.members.extend(&self.found);
             give_up_at.get_or_insert(now() + KILL_TIMEOUT);
             sleep(MIN_SCAN_INTERVAL).await;
             reap();
@@ -213,7 +282,8 @@ impl ProcessTree {
         self.remaining().is_none()
     }
 
-    /// Waits until the job has ended or `deadline` has passed. `reap` is called before every scan.
+    /// Waits until a job that is being stopped has ended, or `deadline` has passed. `reap` is called before
+    /// every scan.
     pub(crate) async fn wait_until(&mut self, deadline: Duration, mut reap: impl FnMut()) {
         let start = now();
         while self.remaining().is_some() {
@@ -223,6 +293,7 @@ impl ProcessTree {
             }
             reap();
             self.scan();
+            self.terminate();
         }
     }
 }
@@ -231,58 +302,6 @@ impl ProcessTree {
 /// time, because a job may take hours to end and every scan reads the whole process list.
 pub(crate) fn scan_interval(start: Duration) -> Duration {
     (now().saturating_sub(start) / 4).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL)
-}
-
-/// The recipient of a signal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Target {
-    Group(Pid),
-    Process(Pid),
-}
-
-impl Target {
-    /// Converts from the notation of kill(2), in which a negative number is a process group.
-    pub(crate) fn from_raw(id: i32) -> Option<Self> {
-        let pid = Pid::from_raw(id.checked_abs()?)?;
-        Some(if id < 0 { Self::Group(pid) } else { Self::Process(pid) })
-    }
-
-    pub(crate) fn as_raw(self) -> i32 {
-        match self {
-            Self::Group(pid) => -pid.as_raw_pid(),
-            Self::Process(pid) => pid.as_raw_pid(),
-        }
-    }
-
-    pub(crate) fn pid(self) -> Pid {
-        let (Self::Group(pid) | Self::Process(pid)) = self;
-        pid
-    }
-
-    /// Sends `signal`, or SIGKILL if the time `valid_until` has come. It is not an error if the target no
-    /// longer exists.
-    fn signal(self, signal: Signal, valid_until: Duration) -> Result<(), Errno> {
-        let signal = if now() < valid_until { signal } else { Signal::KILL };
-        let sent = match self {
-            Self::Group(pid) => kill_process_group(pid, signal),
-            Self::Process(pid) => kill_process(pid, signal),
-        };
-        if sent == Err(Errno::SRCH) { Ok(()) } else { sent }
-    }
-
-    fn exists(self) -> bool {
-        match self {
-            Self::Group(pid) => test_kill_process_group(pid) != Err(Errno::SRCH),
-            Self::Process(pid) => test_kill_process(pid) != Err(Errno::SRCH),
-        }
-    }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let kind = if matches!(self, Self::Group(_)) { "process group" } else { "process" };
-        write!(f, "{kind} {}", self.pid().as_raw_pid())
-    }
 }
 
 /// The environment variable that lists the token prefix of every enclosing `redlock run`, innermost last.
@@ -304,13 +323,23 @@ mod tests {
     /// Returns the tree for a command with PID 10 and start time 5. Its supervisor has PID 2 and is in
     /// session 1.
     fn tree() -> ProcessTree {
-        let job = Job { command: Target::from_raw(-10).unwrap(), start: 5, holder: String::new() };
-        ProcessTree::new(job, Some(process(2, 1, 1, 1)))
+        let command = Target::group(10).unwrap();
+        let job = Job { command, start: 5, holder: String::new(), kill_mode: KillMode::Group };
+        ProcessTree::new(job, Some(process(2, 1, 1, 1)), Output::new(false))
     }
 
+    /// Returns the job's processes among `all`, and remembers them as if the job was about to be signalled.
     fn members(tree: &mut ProcessTree, all: &[Stat]) -> Vec<i32> {
-        tree.add_members(all);
-        all.iter().filter(|process| tree.members.contains(&process.id)).map(|member| member.id.pid).collect()
+        tree.found = tree.find_job(all);
+        tree.remember_members();
+        all.iter().filter(|process| tree.found.contains(&process.id)).map(|member| member.id.pid).collect()
+    }
+
+    #[test]
+    fn member_without_a_usable_group_is_signalled_individually() {
+        for group in [-1, 0, 1, 2] {
+            assert_eq!(tree().target_of(&Stat { group, ..process(12, 10, 1, 6) }), Target::process(12));
+        }
     }
 
     #[test]
@@ -323,9 +352,10 @@ mod tests {
             (process(14, 2, 14, 6), process(15, 14, 14, 6), process(16, 1, 1, 6));
         let all = [supervisor, older, watchdog, command, child, orphan, daemon, worker, unrelated];
         assert_eq!(members(&mut tree, &all), [10, 12, 13]);
-        // After SIGTERM, a new orphan is a member even if it has its own session.
-        tree.is_ending = true;
-        assert_eq!(members(&mut tree, &[supervisor, daemon, process(17, 2, 17, 7)]), [17]);
+        // A process that the cleanup starts in its own session is a daemon once it has lost its parent.
+        tree.assume_terminated();
+        assert_eq!(members(&mut tree, &[supervisor, command, process(17, 10, 17, 7)]), [10, 17]);
+        assert_eq!(members(&mut tree, &[supervisor, process(12, 2, 12, 6), process(17, 2, 17, 7)]), [12]);
     }
 
     #[test]

@@ -126,12 +126,15 @@ impl Stat {
         let fields: Vec<_> = line.rsplit_once(')')?.1.split_ascii_whitespace().take(31).collect();
         // The fields are numbered as in proc_pid_stat(5).
         let field = |number: usize| fields.get(number - 3).copied();
+        let group = field(5)?.parse().ok()?;
+        // A process whose first thread has exited is shown as a zombie while its other threads still run.
+        let is_zombie = matches!(field(3)?, "Z" | "X" | "x") && matches!(field(20)?, "0" | "1");
         Some(Self {
             id: ProcessId { pid: line.split_once(' ')?.0.parse().ok()?, start: field(22)?.parse().ok()? },
-            // A process whose first thread has exited is shown as a zombie while its other threads still run.
-            is_dead: matches!(field(3)?, "Z" | "X" | "x") && matches!(field(20)?, "0" | "1"),
+            // A process that exits while the kernel writes this line has the group -1, whatever its state.
+            is_dead: is_zombie || group < 0,
             parent: field(4)?.parse().ok()?,
-            group: field(5)?.parse().ok()?,
+            group,
             session: field(6)?.parse().ok()?,
             ignored: field(33)?.parse().ok()?,
         })
@@ -154,6 +157,12 @@ mod tests {
         for line in ["", "17", "17 (a)", "17 (a) S", "17 (a) S 1", "17 (a) S x 2", "17 (a) S 1 2 3"] {
             assert_eq!(Stat::read(line), None, "{line}");
         }
+    }
+
+    #[test]
+    fn process_that_exits_while_it_is_read_counts_as_dead() {
+        let line = "17 (a) R 0 -1 -1 0 -1 4194560 86 0 0 0 0 0 0 0 20 0 0 0 5300 0 0 0 0 0 0 0 0 0 0 0 0";
+        assert!(Stat::read(line).unwrap().is_dead);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! snapshot of the command, the lock and the watchdog. The reason determines the message and the exit code of
 //! `redlock run`.
 
-use std::{os::unix::process::ExitStatusExt, process::ExitStatus, time::Duration};
+use std::{process::ExitStatus, time::Duration};
 
 use rustix::process::Signal;
 
@@ -29,7 +29,7 @@ pub(crate) enum StopReason {
     /// The command tried to use the terminal, was suspended by this signal, and was not resumed for a whole
     /// TTL.
     Terminal(Signal),
-    /// A signal killed the command, and other processes of the job are still running.
+    /// The command crashed or was killed, and other processes of the job are still running.
     Crashed(ExitStatus),
 }
 
@@ -100,10 +100,14 @@ impl StopReason {
                     .to_owned()
             }
             Self::AtMost => "the --at-most time limit was reached: stopping the command".to_owned(),
-            Self::Crashed(status) => format!(
-                "the command was killed by {}: stopping its remaining processes",
-                signals::name(status.signal().unwrap_or_default())
-            ),
+            Self::Crashed(status) => {
+                let signal = signals::name(child::killed_by(status).unwrap_or_default());
+                let ending = match status.code() {
+                    Some(code) => format!("exited with code {code}, which reports a crash by {signal}"),
+                    None => format!("was killed by {signal}"),
+                };
+                format!("the command {ending}: stopping its remaining processes")
+            }
             Self::Terminal(_) => format!(
                 "the command has waited for the terminal for a whole TTL: stopping it to release the lock on \
                  {resources}; use --foreground to give it the terminal"

@@ -8,7 +8,7 @@ use std::{env, mem, os::unix::process::ExitStatusExt, process::ExitStatus, time:
 use futures_util::future::join_all;
 use redlock_redis_rs::{
     Annotate, Error, KeepAlive, Lease, Lock, LockBackend, Note, RedisBackend, Redlock, Release, Resources,
-    Runtime, Token, TokioRuntime, UnlockOutcome,
+    Token, UnlockOutcome,
 };
 use rustix::process::Signal;
 use tokio::time::sleep;
@@ -20,7 +20,7 @@ use crate::{
     monitor::NodeMonitor,
     output::{Output, readable, utc_timestamp},
     process_tree::HOLDERS_VARIABLE,
-    processes::{self, reap_orphans},
+    processes,
     signals::{self, Signals, requests_termination},
     stop_reason::{Snapshot, StopReason},
     watchdog::Watchdog,
@@ -64,12 +64,7 @@ impl Supervisor<'_> {
         let lease = keep_alive.lease();
         let outcome = async {
             extendable?;
-            let mut running = ChildProcess::prepare(
-                &self.arguments.command,
-                environment,
-                self.arguments.foreground,
-                holder,
-            )?;
+            let mut running = ChildProcess::prepare(self.arguments, environment, holder, self.output)?;
             let timeout = self.time_until_stop(lease.remaining()).min(WATCHDOG_START_TIMEOUT);
             let watchdog = Watchdog::start(self.grace, timeout);
             // Check the lock first, because a long pause also makes the watchdog's start time out.
@@ -150,83 +145,84 @@ impl Supervisor<'_> {
         watchdog: &mut Watchdog,
         signals: &mut Signals,
     ) -> Result<ExitStatus, StopReason> {
-        // Use the same clock as the lease. Unlike tokio's clock, it keeps counting while the machine is
-        // suspended.
-        let clock = TokioRuntime::current();
-        let start = clock.now();
-        let mut state = WatchState::default();
+        let mut state = WatchState::new();
         loop {
-            let elapsed = clock.now() - start;
-            let (ended, received) =
-                self.until_next_check(running, lease, signals, elapsed, state.terminated_at_limit).await;
-            let (now, validity) = (clock.now(), lease.remaining());
-            // Once the lock is lost, keep the expiry time from the previous check. The deadline for SIGKILL
-            // is based on that time.
-            if let Some(expiry) = expiry_of(lease) {
-                running.tree.valid_until = expiry;
-                watchdog.valid_until(expiry);
-            }
-            let crash = ended.filter(|_| running.surviving_target().is_some());
-            let ended = ended.filter(|_| crash.is_none());
-            if let Some(status) = ended {
-                self.output.verbose(|| format!("the command ended: {status}"));
-                // Dismiss the watchdog now, so that it cannot start to act after `has_acted` is read for the
-                // snapshot below.
-                if !watchdog.has_acted() {
-                    watchdog.dismiss();
-                }
-            }
-            let elapsed = now - start;
-            let snapshot = Snapshot {
-                has_ended: ended.is_some(),
-                crash,
-                validity,
-                grace: self.grace,
-                has_stalled: watchdog.has_acted(),
-                time_limit_reached: self.has_reached_time_limit(elapsed, true),
-                waits_for_terminal: state.waits_for_terminal(now, self.arguments.ttl()),
-            };
-            match (StopReason::from_snapshot(&snapshot), ended) {
-                (None, Some(_)) if state.terminated_at_limit => return Err(StopReason::AtMost),
-                (None, Some(status)) => return Ok(status),
-                (None, None) => {
-                    if let Some(signal) = received {
-                        if ![Signal::WINCH, Signal::TSTP, Signal::CONT].contains(&signal) {
-                            running.tree.scan();
-                            watchdog.update(&running.tree);
-                        }
-                        // Forwarding SIGTSTP suspends this process for an unknown time, so start a new check
-                        // afterwards.
-                        self.forward_signal(signal, running);
-                        continue;
-                    }
-                    if self.has_reached_time_limit(elapsed, false)
-                        && !mem::replace(&mut state.terminated_at_limit, true)
-                    {
-                        running.tree.scan();
-                        self.report(StopReason::AtMost);
-                        watchdog.update(&running.tree);
-                        running.terminate();
-                    }
-                    watchdog.update(&running.tree);
-                    self.do_housekeeping(running, lease, watchdog, &mut state, now);
-                    reap_orphans(&[Some(running.pid()), watchdog.pid()]);
-                }
+            let (ended, received) = self.until_next_check(running, lease, signals, &state).await;
+            let snapshot = self.take_snapshot(ended, running, lease, watchdog, &state);
+            match (StopReason::from_snapshot(&snapshot), ended, received) {
                 // The command has exited, so there is nothing to stop. The exception is a stall, which the
                 // next arm handles: the watchdog may have been killed before it could send SIGKILL.
-                (Some(reason @ StopReason::EndedTooLate), _) if !snapshot.has_stalled => {
+                (Some(reason @ StopReason::EndedTooLate), ..) if !snapshot.has_stalled => {
                     self.report(reason);
                     return Err(reason);
                 }
-                (Some(reason), _) => {
+                (Some(reason), ..) => {
                     return match self.stop(reason, running, lease, watchdog, state.terminated_at_limit).await
                     {
-                        StopReason::Crashed(_) if state.terminated_at_limit => Err(StopReason::AtMost),
-                        StopReason::Crashed(status) => Ok(status),
+                        StopReason::Crashed(status) => state.outcome(status),
                         reason => Err(reason),
                     };
                 }
+                (None, Some(status), _) => return state.outcome(status),
+                (None, None, Some(signal)) => self.forward_signal(signal, running, watchdog),
+                (None, None, None) => {
+                    self.terminate_at_time_limit(running, watchdog, &mut state);
+                    self.do_housekeeping(running, lease, watchdog, &mut state);
+                }
             }
+        }
+    }
+
+    /// Passes the lock's expiry on to the watchdog, and returns the current state of the job and the lock.
+    /// `ended` is the command's exit status, if it has exited.
+    fn take_snapshot(
+        &self,
+        ended: Option<ExitStatus>,
+        running: &mut ChildProcess,
+        lease: &Lease,
+        watchdog: &mut Watchdog,
+        state: &WatchState,
+    ) -> Snapshot {
+        let validity = lease.remaining();
+        // Once the lock is lost, keep the expiry time from the previous check. The deadline for SIGKILL is
+        // based on that time.
+        if let Some(expiry) = expiry_of(lease) {
+            running.tree.valid_until = expiry;
+            watchdog.valid_until(expiry);
+        }
+        let crash = ended.filter(|_| running.surviving_target().is_some());
+        let ended = ended.filter(|_| crash.is_none());
+        if let Some(status) = ended {
+            self.output.verbose(|| format!("the command ended: {status}"));
+            // Dismiss the watchdog now, so that it cannot start to act after `has_acted` is read below.
+            if !watchdog.has_acted() {
+                watchdog.dismiss();
+            }
+        }
+        Snapshot {
+            has_ended: ended.is_some(),
+            crash,
+            validity,
+            grace: self.grace,
+            has_stalled: watchdog.has_acted(),
+            time_limit_reached: self.has_reached_time_limit(state.elapsed(), true),
+            waits_for_terminal: state.waits_for_terminal(self.arguments.ttl()),
+        }
+    }
+
+    /// Sends the first SIGTERM once the command has reached `--at-most`.
+    fn terminate_at_time_limit(
+        &self,
+        running: &mut ChildProcess,
+        watchdog: &mut Watchdog,
+        state: &mut WatchState,
+    ) {
+        if self.has_reached_time_limit(state.elapsed(), false)
+            && !mem::replace(&mut state.terminated_at_limit, true)
+        {
+            record_members(running, watchdog);
+            self.report(StopReason::AtMost);
+            running.terminate();
         }
     }
 
@@ -243,17 +239,18 @@ impl Supervisor<'_> {
         let latest = running.tree.valid_until.saturating_sub(self.arguments.ttl() / KILL_MARGIN_DIVISOR);
         // Compute the deadline before scanning the processes, because a scan can be slow on a busy machine.
         let deadline = latest.min(processes::now() + self.grace);
-        running.tree.scan();
-        watchdog.update(&running.tree);
+        record_members(running, watchdog);
+        let had_acted = watchdog.has_acted();
         watchdog.kill_at(deadline);
         if !(is_reported && reason == StopReason::AtMost) {
             self.report(reason);
         }
-        if running.stop(deadline).await {
-            reason
-        } else {
-            self.hold_lock_for_survivors(running, lease, reason).await
+        let has_ended = running.stop(deadline).await;
+        if watchdog.has_acted() && !had_acted {
+            // The watchdog backs up the SIGKILL at the deadline, and may have been first.
+            running.tree.report_kill();
         }
+        if has_ended { reason } else { self.hold_lock_for_survivors(running, lease, reason).await }
     }
 
     /// Returns whether a command that has run for `elapsed` has reached `time_limit`.
@@ -279,11 +276,11 @@ impl Supervisor<'_> {
         running: &mut ChildProcess,
         lease: &Lease,
         signals: &mut Signals,
-        elapsed: Duration,
-        after_sigterm: bool,
+        state: &WatchState,
     ) -> (Option<ExitStatus>, Option<Signal>) {
-        let until_limit =
-            self.time_limit(after_sigterm).map_or(MAX_SLEEP, |limit| limit.saturating_sub(elapsed));
+        let until_limit = self
+            .time_limit(state.terminated_at_limit)
+            .map_or(MAX_SLEEP, |limit| limit.saturating_sub(state.elapsed()));
         let until_stop = self.time_until_stop(lease.remaining());
         let next_check =
             until_stop.min(self.arguments.ttl() / CHECKS_PER_TTL).min(MAX_SLEEP).min(until_limit);
@@ -299,17 +296,18 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Does the periodic housekeeping while the job is running. Replaces a dead watchdog, and warns about a
-    /// suspended command, failing nodes, and processes that outlive the command.
+    /// Does the periodic housekeeping while the job is running. Reaps orphans, replaces a dead watchdog, and
+    /// warns about a suspended command, failing nodes, and processes that outlive the command.
     fn do_housekeeping(
         &self,
         running: &mut ChildProcess,
         lease: &Lease,
         watchdog: &mut Watchdog,
         state: &mut WatchState,
-        now: std::time::Instant,
     ) {
-        let since = state.suspended.map_or(now, |(_, since)| since);
+        watchdog.update(&running.tree);
+        running.reap();
+        let since = state.suspended.map_or(state.elapsed(), |(_, since)| since);
         state.suspended = running.stopped_by_terminal().map(|signal| (signal, since));
         if state.suspended.is_some() && !mem::replace(&mut state.reported_terminal, true) {
             self.output.print(
@@ -410,7 +408,7 @@ impl Supervisor<'_> {
 
     /// Forwards a signal that this process has received to the command. SIGTSTP (Ctrl-Z) suspends both the
     /// command and this process.
-    fn forward_signal(&self, signal: Signal, running: &mut ChildProcess) {
+    fn forward_signal(&self, signal: Signal, running: &mut ChildProcess, watchdog: &mut Watchdog) {
         if signal == Signal::TSTP {
             // While this process is suspended, the watchdog stops the command if the lock is about to expire.
             // The SIGCONT that resumes this process is forwarded only if the lock is still valid.
@@ -418,9 +416,11 @@ impl Supervisor<'_> {
             signals::suspend_self();
             return;
         }
+        if ![Signal::WINCH, Signal::CONT].contains(&signal) {
+            record_members(running, watchdog);
+        }
         if requests_termination(signal) {
-            running.stop_signals.retain(|earlier| *earlier != signal);
-            running.stop_signals.push(signal);
+            running.request_stop(signal);
         }
         // With `--foreground`, the command is in our process group. The terminal sends these signals to its
         // whole foreground group, so forwarding them would deliver them twice.
@@ -490,6 +490,13 @@ impl Supervisor<'_> {
     }
 }
 
+/// Records the job's current processes, here and in the watchdog, before a signal can make them orphans.
+fn record_members(running: &mut ChildProcess, watchdog: &mut Watchdog) {
+    running.tree.scan();
+    running.tree.remember_members();
+    watchdog.update(&running.tree);
+}
+
 /// Returns the reading of [`processes::now`] at which the lock expires, or `None` if it is no longer valid.
 fn expiry_of(lease: &Lease) -> Option<Duration> {
     // Read the clock first, so that a pause between the two readings cannot make the result too late.
@@ -500,9 +507,12 @@ fn expiry_of(lease: &Lease) -> Option<Duration> {
 /// The state that the supervisor keeps between checks, mainly so that it prints each warning only once.
 #[derive(Default)]
 struct WatchState {
-    /// The signal and the time at which the command was suspended for trying to use the terminal, if it is
-    /// still suspended.
-    suspended: Option<(Signal, std::time::Instant)>,
+    /// The reading of [`processes::now`] at which the command started. Unlike tokio's clock, that clock keeps
+    /// counting while the machine is suspended.
+    start: Duration,
+    /// The signal and the running time at which the command was suspended for trying to use the terminal, if
+    /// it is still suspended.
+    suspended: Option<(Signal, Duration)>,
     reported_terminal: bool,
     /// Whether the job has been sent SIGTERM because it reached `--at-most`.
     terminated_at_limit: bool,
@@ -511,11 +521,25 @@ struct WatchState {
 }
 
 impl WatchState {
+    fn new() -> Self {
+        Self { start: processes::now(), ..Self::default() }
+    }
+
+    /// Returns how long the command has been running.
+    fn elapsed(&self) -> Duration {
+        processes::now().saturating_sub(self.start)
+    }
+
+    /// Returns the result for a command that has ended with `status`. Reaching `--at-most` takes precedence.
+    fn outcome(&self, status: ExitStatus) -> Result<ExitStatus, StopReason> {
+        if self.terminated_at_limit { Err(StopReason::AtMost) } else { Ok(status) }
+    }
+
     /// Returns the signal that suspended the command, if the command has been waiting for the terminal for at
     /// least `limit`.
-    fn waits_for_terminal(&self, now: std::time::Instant, limit: Duration) -> Option<Signal> {
+    fn waits_for_terminal(&self, limit: Duration) -> Option<Signal> {
         let (signal, since) = self.suspended?;
-        (now.saturating_duration_since(since) >= limit).then_some(signal)
+        (self.elapsed().saturating_sub(since) >= limit).then_some(signal)
     }
 }
 

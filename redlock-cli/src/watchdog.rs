@@ -23,11 +23,13 @@ use rustix::{
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
+    arguments::KillMode,
     exit::{LOST, OS_ERROR, SUCCESS},
     output::Output,
-    process_tree::{Job, ProcessTree, Target},
+    process_tree::{Job, ProcessTree},
     processes::{ProcessId, Stat, current_exe_command, now, stat},
     signals::FORWARDED,
+    target::Target,
 };
 
 /// The handle through which `redlock run` controls its watchdog process. Dropping the handle without calling
@@ -116,7 +118,8 @@ impl Watchdog {
         matches!(self.process.try_wait(), Ok(Some(_)) | Err(_))
     }
 
-    /// Returns whether the watchdog has begun to stop the command because `redlock run` was unresponsive.
+    /// Returns whether the watchdog has begun to stop the command because `redlock run` was unresponsive, or
+    /// to kill it at the time given to `kill_at`.
     ///
     /// The watchdog announces this by writing a byte to its standard output before it sends the first signal.
     /// An exit code would not be reliable, because the watchdog may be killed before it exits.
@@ -192,7 +195,9 @@ enum Message {
 impl Message {
     fn line(&self) -> String {
         match self {
-            Self::Protect(job) => format!("job {} {} {}\n", job.command.as_raw(), job.start, job.holder),
+            Self::Protect(Job { command, start, holder, kill_mode }) => {
+                format!("job {} {start} {holder} {}\n", command.as_raw(), *kill_mode == KillMode::Mixed)
+            }
             Self::Member(member) => format!("member {} {}\n", member.pid, member.start),
             Self::ValidUntil(at) => format!("valid {}\n", at.as_millis()),
             Self::KillAt(at) => format!("kill {}\n", at.as_millis()),
@@ -202,9 +207,15 @@ impl Message {
 
     fn read(line: &str) -> Option<Self> {
         Some(match line.split(' ').collect::<Vec<_>>()[..] {
-            ["job", command, start, holder] => {
+            ["job", command, start, holder, is_mixed] => {
                 let command = Target::from_raw(command.parse().ok()?)?;
-                Self::Protect(Job { command, start: start.parse().ok()?, holder: holder.to_owned() })
+                let kill_mode = if is_mixed.parse().ok()? { KillMode::Mixed } else { KillMode::Group };
+                Self::Protect(Job {
+                    command,
+                    start: start.parse().ok()?,
+                    holder: holder.to_owned(),
+                    kill_mode,
+                })
             }
             ["member", pid, at] => {
                 Self::Member(ProcessId { pid: pid.parse().ok()?, start: at.parse().ok()? })
@@ -247,11 +258,16 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
     // is stopping the command.
     let notify_supervisor = || drop(io::stdout().write_all(b".").and_then(|()| io::stdout().flush()));
     notify_supervisor();
-    let Some((mut tree, deadline, reason)) = wait_for_trigger(&messages, grace, supervisor) else {
+    let Some((mut tree, deadline, reason)) = wait_for_trigger(&messages, grace, supervisor, output) else {
         return SUCCESS;
     };
     reason.inspect(|_| notify_supervisor());
     tree.scan();
+    if reason.is_none() && tree.remaining().is_some() {
+        // Both processes send SIGKILL at the deadline. Leave the message to `redlock run`, to print it once.
+        tree.reported_kill = true;
+        notify_supervisor();
+    }
     // Send SIGTERM before printing, so that a problem with standard error cannot delay the signal.
     tree.terminate();
     reason.inspect(|reason| output.print(format!("{reason}: stopping the command")));
@@ -270,11 +286,12 @@ fn wait_for_trigger(
     messages: &Receiver<Message>,
     grace: Duration,
     supervisor: Option<Stat>,
+    output: &Output,
 ) -> Option<(ProcessTree, Duration, Option<&'static str>)> {
     let mut valid_until = now();
     let mut tree = loop {
         match messages.recv().ok()? {
-            Message::Protect(job) => break ProcessTree::new(job, supervisor),
+            Message::Protect(job) => break ProcessTree::new(job, supervisor, output.clone()),
             Message::ValidUntil(at) => valid_until = at,
             _ => return None,
         }
@@ -302,7 +319,9 @@ fn wait_for_trigger(
         }
     };
     tree.valid_until = valid_until;
-    tree.is_terminated = kill_at.is_some();
+    if kill_at.is_some() {
+        tree.assume_terminated();
+    }
     Some((tree, kill_at.unwrap_or(deadline), reason))
 }
 
@@ -324,11 +343,15 @@ mod tests {
     #[test]
     fn watchdog_messages_round_trip_and_malformed_lines_are_rejected() {
         let at = Duration::from_millis(123_456);
-        let job =
-            |id| Job { command: Target::from_raw(id).unwrap(), start: 7, holder: "5d0c61e2".to_owned() };
+        let job = |id, kill_mode| Job {
+            command: Target::from_raw(id).unwrap(),
+            start: 7,
+            holder: "5d0c61e2".to_owned(),
+            kill_mode,
+        };
         for message in [
-            Message::Protect(job(12)),
-            Message::Protect(job(-12)),
+            Message::Protect(job(12, KillMode::Group)),
+            Message::Protect(job(-12, KillMode::Mixed)),
             Message::Member(ProcessId { pid: 13, start: 8 }),
             Message::ValidUntil(at),
             Message::KillAt(at),
@@ -336,7 +359,7 @@ mod tests {
         ] {
             assert_eq!(Message::read(message.line().trim_end()), Some(message));
         }
-        for line in ["", "valid", "valid x", "done it", "job 0 7 a", "member 13"] {
+        for line in ["", "valid", "valid x", "done it", "job 0 7 a true", "job -1 7 a true", "member 13"] {
             assert_eq!(Message::read(line), None, "{line}");
         }
     }

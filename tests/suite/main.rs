@@ -20,6 +20,7 @@ mod cli {
     mod sharing;
     mod signals;
     mod status;
+    mod stopping;
     mod terminal;
     mod watchdog;
 }

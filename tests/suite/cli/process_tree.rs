@@ -83,13 +83,17 @@ enum Ending {
 /// A test case: how the job ends, the expected exit code of `redlock`, and the kinds of process that survive.
 type Case = (Ending, i32, &'static [&'static str]);
 
-fn cases() -> Vec<Case> {
+fn cases(is_mixed: bool) -> Vec<Case> {
     let mut cases: Vec<Case> = vec![
         (Ending::Exit(0), 0, &PROCESS_KINDS),
         (Ending::Exit(3), 3, &PROCESS_KINDS),
         // `redlock` learns of a crash only afterwards. By then, a child in its own session has lost its
         // parent and looks exactly like a daemon, so that child survives too.
         (Ending::Crash, 137, &["session", "daemon"]),
+        // A start script reports the crash of its service as 128+N. Other signals do not count as a crash.
+        (Ending::Exit(137), 137, &["session", "daemon"]),
+        (Ending::Exit(139), 139, &["session", "daemon"]),
+        (Ending::Exit(143), 143, &PROCESS_KINDS),
         (Ending::Trapped(Signal::WINCH), 0, &PROCESS_KINDS),
         (Ending::TimeLimit, 124, &["daemon"]),
         (Ending::LostLock, 79, &["daemon"]),
@@ -104,13 +108,14 @@ fn cases() -> Vec<Case> {
         cases.push((Ending::Untrapped(signal), 128 + signal.as_raw(), &["daemon"]));
         // SIGUSR1 and SIGUSR2 do not ask the job to stop, so this counts as a normal exit. Only the
         // `background` process dies, because it is in the process group that receives the forwarded signal.
-        cases.push((Ending::Trapped(signal), 0, &PROCESS_KINDS[1..]));
+        // With `--kill-mode mixed`, that process does not receive the signal either.
+        cases.push((Ending::Trapped(signal), 0, if is_mixed { &PROCESS_KINDS } else { &PROCESS_KINDS[1..] }));
     }
     cases
 }
 
 /// Kills the listed processes when it is dropped, so that a test leaves nothing running.
-struct KillOnDrop(Vec<String>);
+pub(super) struct KillOnDrop(pub(super) Vec<String>);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
@@ -127,8 +132,8 @@ fn pids(process: &Process, files: &[&str]) -> KillOnDrop {
     )
 }
 
-/// Starts [`JOB`] under the lock `name`, and waits until all of its processes are running.
-fn start_job(servers: &[Server], name: &str, ending: Ending, thread: &Path) -> Process {
+/// Starts [`JOB`] with `arguments`, and waits until all of its processes are running.
+fn start_job(servers: &[Server], arguments: &str, ending: Ending, thread: &Path) -> Process {
     let trap = match ending {
         Ending::Trapped(signal) => format!("trap 'exit 0' {}", signal.as_raw()),
         _ => String::new(),
@@ -141,7 +146,7 @@ fn start_job(servers: &[Server], name: &str, ending: Ending, thread: &Path) -> P
             Ending::LostLock | Ending::RedlockKilled | Ending::RedlockStalled => "--ttl 9s".to_owned(),
             _ => "--ttl 2m".to_owned(),
         };
-        let line = CommandLine::new(servers, &format!("run {options} {name}")).with_default_signals();
+        let line = CommandLine::new(servers, &format!("run {options} {arguments}")).with_default_signals();
         let line = line.variable("THREAD", thread.to_str().unwrap());
         let mut process = line.script(&format!("{trap}{JOB}")).start();
         assert!(soon(|| process.has_ended() || process.read("up").ends_with('\n')), "{ending:?}");
@@ -156,6 +161,15 @@ fn start_job(servers: &[Server], name: &str, ending: Ending, thread: &Path) -> P
 
 #[test]
 fn each_way_that_a_run_can_end_stops_exactly_the_documented_processes() {
+    check_endings("", cases(false));
+}
+
+#[test]
+fn each_way_that_a_run_can_end_stops_the_documented_processes_in_mixed_kill_mode() {
+    check_endings("--kill-mode mixed", cases(true));
+}
+
+fn check_endings(options: &str, cases: Vec<Case>) {
     let (servers, folder) = (Server::start_some(3), TempDir::new().unwrap());
     fs::write(folder.path().join("thread.c"), THREAD_SOURCE).unwrap();
     let compiled =
@@ -163,7 +177,8 @@ fn each_way_that_a_run_can_end_stops_exactly_the_documented_processes() {
     assert!(compiled.unwrap().success());
     let check = |(number, (ending, code, survivors)): (usize, Case)| {
         let name = format!("x{number}");
-        let mut process = start_job(&servers, &name, ending, &folder.path().join("thread"));
+        let mut process =
+            start_job(&servers, &format!("{options} {name}"), ending, &folder.path().join("thread"));
         let job = pids(&process, &PROCESS_KINDS);
         let running =
             || PROCESS_KINDS.into_iter().zip(&job.0).filter(|(_, pid)| is_running(pid)).map(|(kind, _)| kind);
@@ -201,13 +216,13 @@ fn each_way_that_a_run_can_end_stops_exactly_the_documented_processes() {
         );
     };
     // Run only seven cases at a time. Starting all jobs at once would starve concurrent tests of CPU time.
-    let queue = Mutex::new(cases().into_iter().enumerate());
+    let queue = Mutex::new(cases.into_iter().enumerate());
     in_parallel(0..7, |_| iter::from_fn(|| queue.lock().unwrap().next()).for_each(check));
 }
 
 /// Runs `script` under the lock `x`, and waits until it writes a PID to the file `other`. Returns `redlock`
 /// and a guard that kills the process with that PID.
-fn start(servers: &[Server], options: &str, script: &str) -> (Process, KillOnDrop) {
+pub(super) fn start(servers: &[Server], options: &str, script: &str) -> (Process, KillOnDrop) {
     let line = CommandLine::new(servers, &format!("run {options} x")).with_default_signals();
     let mut process = line.script(script).start();
     let other = process.wait_for("other");
@@ -220,7 +235,8 @@ fn command_crash_kills_children_that_ignore_sigterm() {
     let script = "trap '' TERM; sleep 100 & echo $! >other; kill -KILL $$";
     let (process, worker) = start(&servers, "--kill-after 300ms", script);
     let ended = process.finish();
-    let message = "redlock: the command was killed by SIGKILL: stopping its remaining processes\n";
+    let message = "redlock: the command was killed by SIGKILL: stopping its remaining processes\n\
+                   redlock: sent SIGKILL to the job, because it did not exit in time after SIGTERM\n";
     assert_eq!((ended.code, ended.err.as_str()), (137, message));
     assert!(!is_running(&worker.0[0]) && everywhere(&servers, "x", None));
 }

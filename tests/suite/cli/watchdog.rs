@@ -142,13 +142,17 @@ fn unreaped_zombies_do_not_delay_stopping_in_own_pid_namespace() {
 }
 
 #[test]
-fn only_the_time_limit_is_reported_when_an_overdue_command_needs_sigkill() {
+fn time_limit_and_sigkill_are_each_reported_once_for_an_overdue_command() {
     let servers = Server::start_some(3);
     let script = r#"trap "" TERM; while :; do sleep 0.1; done"#;
     let ended =
         CommandLine::new(&servers, "run --at-most 300ms --kill-after 500ms x").script(script).finish();
     assert_eq!(ended.code, 124, "{}", ended.err);
-    assert_eq!(ended.err, "redlock: the --at-most time limit was reached: stopping the command\n");
+    assert_eq!(
+        ended.err,
+        "redlock: the --at-most time limit was reached: stopping the command\n\
+         redlock: sent SIGKILL to the job, because it did not exit in time after SIGTERM\n"
+    );
 }
 
 #[test]

@@ -1,0 +1,114 @@
+//! Tests that `redlock run` lets a job stop gracefully: which processes get the first signal with each
+//! `--kill-mode`, what a cleanup may start or wait for, and that SIGKILL is always reported.
+
+use std::fs;
+
+use redlock_tests::harness::server::{Server, everywhere};
+use rustix::process::Signal;
+
+use crate::cli::{
+    process::{in_parallel, is_running, soon},
+    process_tree::{KillOnDrop, start},
+};
+
+/// A stand-in for a server such as gunicorn. The main process handles signals and waits for its worker, which
+/// any signal would kill. The worker answers its request once the file `go` exists.
+const SERVICE: &str = r#"
+trap 'echo >>signalled' TERM HUP USR1
+sh -c 'echo $$ >other; until [ -e go ]; do sleep 0.1; done; echo answered' &
+while kill -0 $! 2>/dev/null; do wait; done"#;
+
+fn delete_lock(servers: &[Server]) {
+    servers.iter().for_each(|server| server.command::<()>(&["DEL", "x"]));
+}
+
+#[test]
+fn mixed_kill_mode_lets_a_worker_finish_its_request() {
+    // `None` stands for a lost lock. After SIGKILL, the watchdog sends the SIGTERM.
+    let signals = [Some(Signal::TERM), Some(Signal::HUP), Some(Signal::USR1), Some(Signal::KILL), None];
+    in_parallel(signals, |signal| {
+        let servers = Server::start_some(3);
+        let (mut process, _worker) = start(&servers, "--kill-mode mixed --ttl 18s", SERVICE);
+        signal.map_or_else(|| delete_lock(&servers), |signal| process.signal(signal));
+        assert!(soon(|| process.path("signalled").exists()), "{signal:?}: {}", process.err());
+        fs::write(process.path("go"), "").unwrap();
+        assert!(soon(|| process.read("out") == "answered\n"), "{signal:?}: {}", process.err());
+        assert!(!process.wait().err.contains("SIGKILL"), "{signal:?}: {}", process.err());
+    });
+}
+
+#[test]
+fn sigkill_reaches_the_whole_job_and_is_reported() {
+    let script = "trap '' TERM; sleep 100 & echo $! >other; wait";
+    let cases = ["group", "mixed"].map(|mode| [(mode, false), (mode, true)]).concat();
+    in_parallel(cases, |(mode, by_watchdog)| {
+        let servers = Server::start_some(3);
+        let options = format!("--kill-mode {mode} --ttl 9s --kill-after 1s");
+        let (process, worker) = start(&servers, &options, script);
+        if by_watchdog {
+            process.signal(Signal::KILL)
+        } else {
+            delete_lock(&servers)
+        }
+        let reports = || process.err().matches("redlock: sent SIGKILL").count();
+        assert!(soon(|| !is_running(&worker.0[0]) && reports() == 1), "{mode}: {}", process.err());
+    });
+}
+
+#[test]
+fn sigkill_that_replaces_sigterm_after_the_expiry_is_reported() {
+    let servers = Server::start_some(3);
+    let script = "echo $(pgrep -P $PPID -x redlock) >other; exec sleep 100";
+    let (mut process, watchdog) = start(&servers, "--ttl 6s", script);
+    // Suspend `redlock` first, so that it cannot replace the watchdog.
+    process.signal(Signal::STOP);
+    drop(watchdog);
+    assert!(soon(|| everywhere(&servers, "x", None)));
+    process.signal(Signal::CONT);
+    let ended = process.wait();
+    assert_eq!(ended.code, 79, "{}", ended.err);
+    assert!(ended.err.contains("sent SIGKILL to the job, because the lock has expired"), "{}", ended.err);
+}
+
+/// Like `pg_ctl start`, the daemon's parent waits for a while, so `redlock` sees the daemon as a descendant.
+#[test]
+fn daemon_that_a_cleanup_starts_keeps_running() {
+    let script = r#"
+sh -c 'restart() { setsid sh -c "echo \$\$ >daemon; exec sleep 100" & until [ -e go ]; do sleep 0.1; done; }
+    trap "restart; exit" TERM; echo $$ >other; while :; do sleep 0.1; done'; true"#;
+    let servers = Server::start_some(3);
+    let (mut process, _cleanup) = start(&servers, "", script);
+    process.signal(Signal::TERM);
+    let daemon = KillOnDrop(vec![process.wait_for("daemon")]);
+    assert!(soon(|| process.err().contains("the command has ended, but")), "{}", process.err());
+    fs::write(process.path("go"), "").unwrap();
+    let ended = process.wait();
+    assert!(is_running(&daemon.0[0]) && ended.err.contains("were not stopped"), "{}", ended.err);
+}
+
+#[test]
+fn cleanup_can_wait_for_a_daemon_to_exit() {
+    let script = r#"
+trap 'kill $(cat other); while kill -0 $(cat other); do sleep 0.1; done; echo clean; exit' TERM
+(setsid sh -c 'echo $$ >other; exec sleep 100' &)
+echo up >up
+while :; do sleep 0.1; done"#;
+    let servers = Server::start_some(3);
+    let (mut process, _daemon) = start(&servers, "--ttl 15s", script);
+    process.wait_for("up");
+    delete_lock(&servers);
+    let ended = process.wait();
+    assert_eq!(ended.out, "clean\n", "{}", ended.err);
+}
+
+#[test]
+fn signal_that_the_command_ignores_does_not_stop_its_background_processes() {
+    let script = "trap '' HUP; sleep 100 & echo $! >other; until [ -e go ]; do sleep 0.1; done";
+    let servers = Server::start_some(3);
+    let (mut process, server) = start(&servers, "--verbose", script);
+    process.signal(Signal::HUP);
+    assert!(soon(|| process.err().contains("forwarding SIGHUP")), "{}", process.err());
+    fs::write(process.path("go"), "").unwrap();
+    assert_eq!(process.wait().code, 0, "{}", process.err());
+    assert!(is_running(&server.0[0]), "{}", process.err());
+}
