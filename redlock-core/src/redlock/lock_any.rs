@@ -275,21 +275,25 @@ impl<'a> Search<'a> {
         let timeout = self.node_timeout.min(waiting.attempts.time_left(nodes.now()));
         let mut inspection = Inspection::new(nodes, names, timeout);
         (0..nodes.len()).for_each(|node| inspection.add(node, false));
-        let (mut held, mut replied) = (vec![0; names.iter().len()], 0);
-        let mut missing: Vec<_> = (0..nodes.len()).collect();
-        while replied < quorum
+        let (mut replies, mut missing) = (Vec::new(), Vec::from_iter(0..nodes.len()));
+        while replies.len() < quorum
             && let Some((node, states)) = inspection.next().await
         {
             if !states.as_ref().is_err_and(|error| error.kind() == BackendErrorKind::Indeterminate) {
                 missing.retain(|other| *other != node);
             }
-            let states = states.unwrap_or_default();
-            replied += usize::from(!states.is_empty());
-            for (held, state) in held.iter_mut().zip(&states) {
-                *held += usize::from(*state != KeyState::Free);
-            }
+            replies.extend(states);
         }
-        let mut free: Vec<_> = held.into_iter().zip(names).filter(|(held, _)| *held < quorum).collect();
+        let unless_held = |(position, name): (usize, &str)| {
+            let holders = replies.iter().filter_map(|states| match states.get(position)? {
+                KeyState::Held { holder, .. } => Some(holder),
+                KeyState::Free => None,
+            });
+            // Keys of different clients may come from a split vote, so they do not show that the name is held.
+            let agreeing = holders.clone().filter(|holder| Some(*holder) == holders.clone().next()).count();
+            (agreeing < quorum).then(|| (holders.count(), name.into()))
+        };
+        let mut free: Vec<_> = names.iter().enumerate().filter_map(unless_held).collect();
         nodes.with_entropy(|rng| free.shuffle(rng));
         free.sort_by_key(|(held, _)| Reverse(*held));
         let timed_out = (nodes.len() - missing.len() < quorum).then(|| {
@@ -301,8 +305,7 @@ impl<'a> Search<'a> {
                 ..FailedRound::out_of_time()
             }
         });
-        let free = free.into_iter().map(|(held, name)| (held, name.into())).collect();
-        FreeNames { free, is_reliable: replied >= quorum, timed_out }
+        FreeNames { free, is_reliable: replies.len() >= quorum, timed_out }
     }
 }
 

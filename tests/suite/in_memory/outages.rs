@@ -246,3 +246,17 @@ fn queued_searches_do_not_all_try_permits_that_only_look_free() {
         });
     }
 }
+
+#[test]
+fn permit_with_a_split_vote_does_not_count_as_held() {
+    Harness::new(3).test(async |harness| {
+        for (number, node) in harness.nodes.iter().enumerate() {
+            node.set("jobs:permit:1", "holder", s(60));
+            node.set("jobs:permit:2", format!("{number} competitor"), ms(5));
+        }
+        for semaphore in (0..10).map(|_| harness.redlock().semaphore("jobs", 2)) {
+            let error = semaphore.try_lock(s(10)).max_attempts(1).await.unwrap_err();
+            assert!(error.to_string().contains("split the vote"), "{error}");
+        }
+    });
+}
