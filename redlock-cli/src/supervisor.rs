@@ -131,8 +131,7 @@ impl Supervisor<'_> {
     async fn record_exit_in_note(&self, resources: &Resources, token: &Token, code: u8) {
         let Some(note) = &self.note else { return };
         let note = Note::of_process(format!("{note}, ended with {code} at {}", utc_timestamp()));
-        let mut request = Annotate::new(resources, token, Some(note.as_str()), FINAL_REQUEST_TIMEOUT);
-        request.shared = self.arguments.shared;
+        let request = Annotate::new(resources, token, Some(note.as_str()), FINAL_REQUEST_TIMEOUT);
         join_all(self.nodes.iter().map(|node| node.annotate(request))).await;
     }
 

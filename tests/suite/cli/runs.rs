@@ -145,7 +145,7 @@ fn commands_under_the_same_lock_exclude_each_other() {
 fn run_exits_with_75_by_default_if_another_client_keeps_holding_the_lock() {
     let servers = Server::start_some(3);
     for server in &servers {
-        server.command::<()>(&["SET", "x", OTHER_TOKEN]);
+        server.command::<()>(&["SET", "x", OTHER_TOKEN, "EX", "600"]);
     }
     let ms = Duration::from_millis;
     for (options, code, min_wait) in [
