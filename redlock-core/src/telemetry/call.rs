@@ -94,7 +94,7 @@ impl<'a> Call<'a> {
             outcome.fence(),
             elapsed,
         );
-        #[cfg(feature = "metrics")]
+        #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
         self.telemetry.metrics.call_ended(self.kind, outcome.label(), elapsed);
     }
 }

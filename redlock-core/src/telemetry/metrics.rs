@@ -13,17 +13,17 @@ use std::{
     time::Duration,
 };
 
-use metrics::{Key, SharedString, Unit, describe_counter, describe_gauge, describe_histogram};
-
 use self::{
-    keys::{Family, add_to_gauge, record_duration},
+    keys::Family,
     shared_gauge::{Contribution, GaugeKind, SharedGauge},
+    versions::{Key, LabelPair, add_to_gauge, for_each_version, record_duration},
 };
 use super::{CallKind, Label, Loss, Verb, ignore_panics};
 use crate::runtime::Runtime;
 
 mod keys;
 mod shared_gauge;
+mod versions;
 
 /// The metrics of one lock manager.
 #[derive(Debug)]
@@ -42,12 +42,10 @@ pub(super) struct Metrics {
 
 impl Metrics {
     pub(super) fn new(manager: Option<&Arc<str>>, nodes: &[Arc<str>]) -> Self {
-        let labels: Vec<metrics::Label> = manager
-            .map(|manager| metrics::Label::new("manager", SharedString::from(manager.clone())))
-            .into_iter()
-            .collect();
+        let labels: Vec<LabelPair> =
+            manager.map(|manager| ("manager", manager.clone())).into_iter().collect();
         let by_outcome = |name, outcomes: &[&'static str]| Family::new(name, "outcome", outcomes, &labels);
-        let key = |name| Key::from_parts(name, labels.clone());
+        let key = |name| Key::new(name, &labels);
         Self {
             locks: by_outcome(LOCKS, &LOCK_OUTCOMES),
             lock_duration: by_outcome(LOCK_DURATION, &LOCK_OUTCOMES),
@@ -163,13 +161,13 @@ struct NodeMetrics {
 }
 
 impl NodeMetrics {
-    fn new(node: &Arc<str>, labels: &[metrics::Label]) -> Self {
-        let mut node_labels = vec![metrics::Label::new("node", SharedString::from(node.clone()))];
+    fn new(node: &Arc<str>, labels: &[LabelPair]) -> Self {
+        let mut node_labels = vec![("node", node.clone())];
         node_labels.extend_from_slice(labels);
-        let key = |name| Key::from_parts(name, node_labels.clone());
+        let key = |name| Key::new(name, &node_labels);
         let requests = VERBS.map(|verb| {
             let mut verb_labels = node_labels.clone();
-            verb_labels.insert(1, metrics::Label::from_static_parts("verb", verb.label()));
+            verb_labels.insert(1, ("verb", verb.label().into()));
             let replies =
                 if verb == Verb::Release { ["removed", "not_held"] } else { ["granted", "refused"] };
             let outcomes = [&replies[..], &["indeterminate", "transient", "rejected"]].concat();
@@ -220,20 +218,27 @@ impl Drop for PendingReleases {
 }
 
 fn describe() {
-    describe_counter!(LOCKS, "Calls to lock, try_lock and using, by outcome");
-    describe_histogram!(LOCK_DURATION, Unit::Seconds, "Time spent acquiring a lock, including waiting");
-    describe_counter!(ROUNDS, "Attempts to acquire a lock, by outcome");
-    describe_counter!(FENCE_RAISES, "Extra round trips to agree on a fencing token, by outcome");
-    describe_counter!(EXTENSIONS, "Attempts to extend a lock, by outcome");
-    describe_counter!(UNLOCKS, "Locks that were unlocked or dropped, by outcome");
-    describe_counter!(LOST, "Locks that were lost before they were released, by reason");
-    describe_histogram!(HOLD_DURATION, Unit::Seconds, "How long locks were held");
-    describe_gauge!(LOCKS_HELD, "Number of locks currently held");
-    describe_gauge!(OLDEST_LOCK, Unit::Seconds, "Unix time when the oldest held lock was acquired, or 0");
-    describe_counter!(REQUESTS, "Requests to a server, by verb and outcome");
-    describe_histogram!(REQUEST_DURATION, Unit::Seconds, "Server response time, including timeouts");
-    describe_gauge!(NODE_HEALTHY, "0 if the latest request to a server failed, otherwise 1");
-    describe_gauge!(PENDING_RELEASES, "Releases that a server has not confirmed and that are being retried");
+    for_each_version! {
+        use facade::{Unit::Seconds, describe_counter, describe_gauge, describe_histogram};
+
+        describe_counter!(LOCKS, "Calls to lock, try_lock and using, by outcome");
+        describe_histogram!(LOCK_DURATION, Seconds, "Time spent acquiring a lock, including waiting");
+        describe_counter!(ROUNDS, "Attempts to acquire a lock, by outcome");
+        describe_counter!(FENCE_RAISES, "Extra round trips to agree on a fencing token, by outcome");
+        describe_counter!(EXTENSIONS, "Attempts to extend a lock, by outcome");
+        describe_counter!(UNLOCKS, "Locks that were unlocked or dropped, by outcome");
+        describe_counter!(LOST, "Locks that were lost before they were released, by reason");
+        describe_histogram!(HOLD_DURATION, Seconds, "How long locks were held");
+        describe_gauge!(LOCKS_HELD, "Number of locks currently held");
+        describe_gauge!(OLDEST_LOCK, Seconds, "Unix time when the oldest held lock was acquired, or 0");
+        describe_counter!(REQUESTS, "Requests to a server, by verb and outcome");
+        describe_histogram!(REQUEST_DURATION, Seconds, "Server response time, including timeouts");
+        describe_gauge!(NODE_HEALTHY, "0 if the latest request to a server failed, otherwise 1");
+        describe_gauge!(
+            PENDING_RELEASES,
+            "Releases that a server has not confirmed and that are being retried"
+        );
+    }
 }
 
 /// All verbs, which must be in declaration order because `NodeMetrics::requests` is indexed by

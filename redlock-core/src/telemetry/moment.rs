@@ -1,17 +1,20 @@
-//! Timestamps that are needed only for telemetry. If both the `tracing` and `metrics` features are disabled,
-//! taking a timestamp does not read the clock, so callers can time their work unconditionally.
+//! Timestamps that are needed only for telemetry. If all telemetry features are disabled, taking a timestamp
+//! does not read the clock, so callers can time their work unconditionally.
 
 use std::time::{Duration, Instant};
 
 use crate::runtime::Runtime;
 
-/// A point in time, or `None` if both telemetry features are disabled.
+/// A point in time, or `None` if all telemetry features are disabled.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Moment(pub(super) Option<Instant>);
 
 impl Moment {
     pub(crate) fn now(clock: &dyn Runtime) -> Self {
-        Self(cfg!(any(feature = "tracing", feature = "metrics")).then(|| clock.now()))
+        Self(
+            cfg!(any(feature = "tracing", feature = "metrics", feature = "metrics-0_25"))
+                .then(|| clock.now()),
+        )
     }
 
     /// Returns the time that passed between `earlier` and `self`, or zero if telemetry is disabled.

@@ -1,9 +1,9 @@
-//! Helpers that update a metric by its key. Keys are built in advance, so that an update does not have to
-//! build its labels again. Each update looks up the metric in the current recorder.
+//! The keys of metrics that are broken down by a label. Keys are built in advance, so that an update does not
+//! have to build its labels again.
 
-use std::{borrow::Cow, time::Duration};
+use std::borrow::Cow;
 
-use metrics::{Key, Label, Level, Metadata, with_recorder};
+use super::versions::{Key, LabelPair, add_to_counter};
 
 /// The keys of a metric that is broken down by one label, such as `outcome`, with a key for each expected
 /// value of that label.
@@ -13,7 +13,7 @@ pub(super) struct Family {
     /// The name of the label that distinguishes the keys.
     label: &'static str,
     /// The labels that all of the keys have in common.
-    common_labels: Vec<Label>,
+    common_labels: Vec<LabelPair>,
     /// Each expected value of `label`, with its key.
     keys: Vec<(&'static str, Key)>,
 }
@@ -23,7 +23,7 @@ impl Family {
         name: &'static str,
         label: &'static str,
         values: &[&'static str],
-        common_labels: &[Label],
+        common_labels: &[LabelPair],
     ) -> Self {
         let mut family = Self { name, label, common_labels: common_labels.to_vec(), keys: Vec::new() };
         family.keys = values.iter().map(|value| (*value, family.new_key(value))).collect();
@@ -49,25 +49,7 @@ impl Family {
 
     fn new_key(&self, value: &'static str) -> Key {
         let mut labels = self.common_labels.clone();
-        labels.push(Label::from_static_parts(self.label, value));
-        Key::from_parts(self.name, labels)
+        labels.push((self.label, value.into()));
+        Key::new(self.name, &labels)
     }
 }
-
-pub(super) fn add_to_counter(counter: &Key, amount: u64) {
-    with_recorder(|recorder| recorder.register_counter(counter, &METADATA).increment(amount));
-}
-
-pub(super) fn record_duration(histogram: &Key, duration: Duration) {
-    with_recorder(|recorder| recorder.register_histogram(histogram, &METADATA).record(duration));
-}
-
-pub(super) fn add_to_gauge(gauge: &Key, delta: f64) {
-    with_recorder(|recorder| recorder.register_gauge(gauge, &METADATA).increment(delta));
-}
-
-pub(super) fn set_gauge(gauge: &Key, value: f64) {
-    with_recorder(|recorder| recorder.register_gauge(gauge, &METADATA).set(value));
-}
-
-const METADATA: Metadata<'static> = Metadata::new("redlock", Level::INFO, None);

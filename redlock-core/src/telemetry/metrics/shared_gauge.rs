@@ -6,16 +6,16 @@
 
 use std::{
     collections::BTreeSet,
-    ptr,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use metrics::{Key, with_recorder};
-
-use super::{super::ignore_panics, keys::set_gauge};
+use super::{
+    super::ignore_panics,
+    versions::{Key, Recorders, set_gauge},
+};
 
 /// A process-wide gauge whose value is computed from the contributions of one or more lock managers.
 #[derive(Debug)]
@@ -43,10 +43,10 @@ impl SharedGauge {
     /// Gauges are kept separate per recorder, because tests install thread-local recorders and must not see
     /// each other's values.
     pub(super) fn get_or_create(kind: GaugeKind) -> Arc<Self> {
-        let recorder = with_recorder(|recorder| ptr::from_ref(recorder).addr());
+        let recorder = Recorders::current();
         let mut registry = REGISTRY.lock().unwrap_or_else(PoisonError::into_inner);
         registry.retain(|(_, gauge)| gauge.strong_count() > 0);
-        let same = |(gauge_recorder, gauge): &(usize, Weak<Self>)| {
+        let same = |(gauge_recorder, gauge): &(Recorders, Weak<Self>)| {
             gauge.upgrade().filter(|gauge| *gauge_recorder == recorder && gauge.kind.key() == kind.key())
         };
         registry.iter().find_map(same).unwrap_or_else(|| {
@@ -172,8 +172,8 @@ impl Drop for Contribution {
     }
 }
 
-/// All shared gauges in the process, each with the address of the recorder that it belongs to.
-static REGISTRY: Mutex<Vec<(usize, Weak<SharedGauge>)>> = Mutex::new(Vec::new());
+/// All shared gauges in the process, each with the recorders that it belongs to.
+static REGISTRY: Mutex<Vec<(Recorders, Weak<SharedGauge>)>> = Mutex::new(Vec::new());
 /// The ID to give the next `Contribution`.
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     fn gauge(name: &'static str) -> Arc<SharedGauge> {
-        SharedGauge::get_or_create(GaugeKind::Healthy(Key::from_static_name(name)))
+        SharedGauge::get_or_create(GaugeKind::Healthy(Key::new(name, &[])))
     }
 
     fn summary(gauge: &SharedGauge) -> (Option<u64>, usize) {
