@@ -112,6 +112,16 @@ jobs:
       - run: .ci/readmes
       - run: .ci/readmes --git
       - run: cargo package --workspace --exclude redlock-tests --exclude 'redlock-example*' --locked
+  # Builds a new project with the newest versions of the crates that the docs name, and checks its logs and metrics. The
+  # other jobs use our lock file, so they do not notice a release that no longer works with our crates.
+  new-user:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install stable --profile minimal
+      - run: sudo apt-get update -qq && sudo RUNLEVEL=1 apt-get install -qq -y --no-install-recommends redis-server
+      - run: .ci/new-user/run
   mutants:
     runs-on: ubuntu-latest
     timeout-minutes: 300
