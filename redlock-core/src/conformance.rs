@@ -57,6 +57,7 @@ use std::{future::poll_fn, pin::Pin, task::Poll};
 use futures_util::future::{MaybeDone, join_all, maybe_done};
 
 mod case;
+mod constants;
 mod extending;
 mod faults;
 mod fencing;
@@ -66,6 +67,7 @@ mod node_control;
 mod notes;
 mod order;
 mod ownership;
+mod setup;
 mod sharing;
 mod shortening;
 mod suite;
@@ -76,8 +78,9 @@ mod watching;
 
 use self::case::Case;
 pub use self::{
+    constants::{DEFAULT_SLACK, DEFAULT_TIMEOUT, DEFAULT_TTL, LATE_SHARE, RECOVERY},
     node_control::{FaultOutcome, NodeControl},
-    suite::{DEFAULT_SLACK, DEFAULT_TIMEOUT, DEFAULT_TTL, LATE_SHARE, RECOVERY, Suite},
+    suite::Suite,
     verdict::{Clause, Outcome, Passed, Verdict, Violation, Violations},
 };
 use crate::{backend::LockBackend, runtime::Runtime};

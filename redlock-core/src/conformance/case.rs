@@ -15,7 +15,8 @@ use std::{
 use futures_util::future::{Either, select};
 
 use super::{
-    suite::{LATE_SHARE, RECOVERY, Suite, TOO_SLOW},
+    constants::{LATE_SHARE, LONG_TTL, RECOVERY, TOO_SLOW},
+    setup::Setup,
     verdict::{Clause, Outcome, Verdict, Violation},
 };
 use crate::{
@@ -38,7 +39,7 @@ pub(super) use self::exchange::{Exchange, ExpiryWindow, RequestError};
 /// The state of one execution of one check. Clones share the same log.
 #[derive(Clone)]
 pub(super) struct Case<'k> {
-    pub(super) suite: &'k Suite<'k>,
+    pub(super) setup: &'k Setup<'k>,
     /// The clause of the contract that a violation names, unless the check specifies another clause.
     clause: Clause,
     /// The name of the check.
@@ -68,13 +69,13 @@ struct Log {
 
 impl<'k> Case<'k> {
     pub(super) fn new(
-        suite: &'k Suite<'k>,
+        setup: &'k Setup<'k>,
         clause: Clause,
         check: &'static str,
         number: u64,
         ttl: Duration,
     ) -> Self {
-        Self { suite, clause, check, number, ttl, log: Arc::default() }
+        Self { setup, clause, check, number, ttl, log: Arc::default() }
     }
 
     /// Returns a key name that ends in `label` and is unique to this case.
@@ -85,7 +86,7 @@ impl<'k> Case<'k> {
     }
 
     fn prefix(&self) -> String {
-        format!("{{conformance-{:016x}}}:{}:", self.suite.run, self.number)
+        format!("{{conformance-{:016x}}}:{}:", self.setup.run, self.number)
     }
 
     /// Creates a client with a new, unique lock token.
@@ -93,7 +94,7 @@ impl<'k> Case<'k> {
         let mut log = self.log();
         let letter = char::from(b'A' + (log.holder_count % 26) as u8);
         log.holder_count += 1;
-        let (holder_count, run) = (log.holder_count, self.suite.run);
+        let (holder_count, run) = (log.holder_count, self.setup.run);
         drop(log);
         let token = format!("{:04x}{holder_count:04x}{run:016x}{run:016x}", self.number);
         self.holder_with(letter, &token)
@@ -106,10 +107,10 @@ impl<'k> Case<'k> {
     /// Creates a client that uses the given lock token, and appears in the log as `letter`.
     pub(super) fn holder_with(&self, letter: char, token: &str) -> Holder<'k> {
         let token = token.parse().expect("the suite generates only valid hexadecimal lock tokens");
-        let timeout = self.suite.timeout;
+        let timeout = self.setup.timeout;
         Holder {
             case: self.clone(),
-            backend: self.suite.backend,
+            backend: self.setup.backend,
             letter,
             token,
             timeout,
@@ -165,11 +166,11 @@ impl<'k> Case<'k> {
     }
 
     pub(super) fn now(&self) -> Instant {
-        self.suite.runtime.now()
+        self.setup.runtime.now()
     }
 
     pub(super) async fn sleep(&self, duration: Duration) {
-        self.suite.runtime.sleep(duration).await;
+        self.setup.runtime.sleep(duration).await;
     }
 
     /// Checks that the key is free, by acquiring and releasing it with a new client.
@@ -253,15 +254,15 @@ impl<'k> Case<'k> {
     pub(super) async fn clean_up(&self) {
         let notes_to_remove = std::mem::take(&mut self.log().notes_to_remove);
         for (resources, token) in notes_to_remove {
-            let remove = Annotate::new(&resources, &token, None, self.suite.timeout);
-            let deadline = self.suite.runtime.sleep(self.suite.timeout + self.suite.slack);
-            let _ = select(self.suite.backend.annotate(remove), deadline).await;
+            let remove = Annotate::new(&resources, &token, None, self.setup.timeout);
+            let deadline = self.setup.runtime.sleep(self.setup.timeout + self.setup.slack);
+            let _ = select(self.setup.backend.annotate(remove), deadline).await;
         }
         let locks_to_release = std::mem::take(&mut self.log().locks_to_release);
         for (resources, token, shared) in locks_to_release {
-            let release = Release { shared, ..Release::new(&resources, &token, self.suite.timeout) };
-            let deadline = self.suite.runtime.sleep(self.suite.timeout + self.suite.slack);
-            let _ = select(self.suite.backend.release(release), deadline).await;
+            let release = Release { shared, ..Release::new(&resources, &token, self.setup.timeout) };
+            let deadline = self.setup.runtime.sleep(self.setup.timeout + self.setup.slack);
+            let _ = select(self.setup.backend.release(release), deadline).await;
         }
     }
 
@@ -459,7 +460,7 @@ impl<'k> Holder<'k> {
             log.steps.len() - 1
         });
         let started_at = case.now();
-        let deadline = case.suite.runtime.sleep(self.timeout.saturating_add(case.suite.slack));
+        let deadline = case.setup.runtime.sleep(self.timeout.saturating_add(case.setup.slack));
         let result = match select(request, deadline).await {
             Either::Left((result, _)) => Some(result.map_err(RequestError)),
             Either::Right(_) => None,
@@ -474,8 +475,6 @@ impl<'k> Holder<'k> {
     }
 }
 
-/// The TTL for keys that must not expire during a check. No check runs for this long.
-pub(super) const LONG_TTL: Duration = Duration::from_secs(600);
 /// The maximum number of log entries that a violation shows.
 const MAX_REPORTED_STEPS: usize = 12;
 /// The maximum number of characters of a key name that the log shows.

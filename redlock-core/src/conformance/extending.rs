@@ -6,8 +6,8 @@
 //! `conformance.rs` documents each check.
 
 use super::{
-    case::{Case, LONG_TTL},
-    suite::TOO_SLOW,
+    case::Case,
+    constants::{LONG_TTL, TOO_SLOW},
     verdict::{Outcome, Verdict},
 };
 use crate::backend::AcquireReply;

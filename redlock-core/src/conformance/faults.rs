@@ -11,9 +11,9 @@ use futures_util::future::join;
 
 use super::{
     BoxFuture,
-    case::{Case, Exchange, LONG_TTL},
+    case::{Case, Exchange},
+    constants::{ITERATIONS, LONG_TTL, SETTLE_TIME},
     node_control::{FaultOutcome, NodeControl},
-    order::{ITERATIONS, SETTLE_TIME},
     poll_once_and_drop, run_concurrently,
     verdict::{Clause, Outcome, Verdict, Violation},
 };
@@ -43,7 +43,7 @@ pub(super) async fn a_request_is_one_command(case: Case<'_>) -> Outcome {
             let expected = "7 commands for 7 requests";
             return Err(case.violation(expected, format!("{} commands", after - before)));
         }
-        if case.suite.backend.can_annotate() {
+        if case.setup.backend.can_annotate() {
             a.annotate(names, Some("a note")).await.must(())?;
             a.annotate(names, None).await.must(())?;
             let Some(after_notes) = commands(&case).await else { return Ok(CANNOT_COUNT) };
@@ -53,7 +53,7 @@ pub(super) async fn a_request_is_one_command(case: Case<'_>) -> Outcome {
             }
             after = after_notes;
         }
-        if case.suite.backend.can_share() {
+        if case.setup.backend.can_share() {
             let reader = case.holder().into_reader();
             reader.acquire(names, LONG_TTL).await.must(AcquireReply::Granted)?;
             reader.extend(names, LONG_TTL).await.must(AcquireReply::Granted)?;
@@ -65,7 +65,7 @@ pub(super) async fn a_request_is_one_command(case: Case<'_>) -> Outcome {
             }
             after = after_shared;
         }
-        if !case.suite.backend.can_fence() {
+        if !case.setup.backend.can_fence() {
             continue;
         }
         let counter = a.acquire_fenced(names, LONG_TTL, 0).await.counter()?;
@@ -158,7 +158,7 @@ pub(super) async fn a_stopped_node_fails_before_the_deadline(case: Case<'_>) -> 
         Err(error) if error.kind() == BackendErrorKind::Rejected => {}
         _ => must_time_out(&case, &inspected)?,
     }
-    a.with_timeout(case.suite.timeout).must_hold(&held).await?;
+    a.with_timeout(case.setup.timeout).must_hold(&held).await?;
     Ok(Verdict::Passed)
 }
 
@@ -295,13 +295,13 @@ fn must_be_error<T: Debug>(
 
 /// Returns how many commands the server has run, or `None` if the suite cannot count them.
 async fn commands(case: &Case<'_>) -> Option<u64> {
-    case.suite.node?.commands().await
+    case.setup.node?.commands().await
 }
 
 /// Pauses the server, and returns the `NodeControl` with which to resume it. Returns `None` if the suite
 /// cannot pause the server.
 async fn pause_server<'k>(case: &Case<'k>) -> Option<&'k dyn NodeControl> {
-    let node = case.suite.node?;
+    let node = case.setup.node?;
     let paused = node.stop().await == FaultOutcome::Done;
     case.log_event("the suite pauses the server");
     paused.then_some(node)
@@ -315,7 +315,7 @@ async fn resume(case: &Case<'_>, node: &dyn NodeControl) {
 /// Shuts the server down, and returns the `NodeControl` with which to start it again. Returns `None` if the
 /// suite cannot shut the server down.
 async fn shut_down_server<'k>(case: &Case<'k>) -> Option<&'k dyn NodeControl> {
-    let node = case.suite.node?;
+    let node = case.setup.node?;
     let is_down = node.shut_down().await == FaultOutcome::Done;
     case.log_event("the suite shuts the server down");
     is_down.then_some(node)

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use super::{
-    case::{Case, LONG_TTL},
-    suite::TOO_SLOW,
+    case::Case,
+    constants::{LONG_TTL, TOO_SLOW},
     verdict::{Outcome, Verdict},
 };
 use crate::{
@@ -266,6 +266,6 @@ pub(super) async fn counters_are_exact_up_to_the_highest(case: Case<'_>) -> Outc
 
 /// Skips the check if the backend does not support fencing tokens.
 pub(super) async fn skip_if_unsupported(case: &Case<'_>) -> Outcome {
-    let can = case.suite.backend.can_fence();
+    let can = case.setup.backend.can_fence();
     Ok(if can { Verdict::Passed } else { Verdict::Skipped("the backend has no fencing tokens") })
 }

@@ -5,7 +5,8 @@
 //! `conformance.rs` documents each check.
 
 use super::{
-    case::{Case, LONG_TTL},
+    case::Case,
+    constants::LONG_TTL,
     ownership::only_first_must_acquire,
     verdict::{Outcome, Verdict},
 };

@@ -4,7 +4,8 @@
 //! them, or treated them as patterns or numbers. The table in `conformance.rs` documents each check.
 
 use super::{
-    case::{Case, LONG_TTL},
+    case::Case,
+    constants::LONG_TTL,
     verdict::{Outcome, Verdict},
 };
 use crate::backend::{AcquireReply, ReleaseReply};

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use super::{
-    case::{Case, LONG_TTL},
-    suite::TOO_SLOW,
+    case::Case,
+    constants::{LONG_TTL, TOO_SLOW},
     verdict::{Outcome, Verdict},
 };
 use crate::backend::{AcquireReply, BackendErrorKind, ReleaseReply};
@@ -147,7 +147,7 @@ pub(super) async fn a_note_lives_as_long_as_its_key(case: Case<'_>) -> Outcome {
 /// Skips the check unless the backend can both store notes and return them from `inspect`.
 pub(super) async fn skip_if_unsupported(case: &Case<'_>) -> Outcome {
     let unsupported = Ok(Verdict::Skipped("the backend has no notes, or shows none"));
-    if !case.suite.backend.can_annotate() {
+    if !case.setup.backend.can_annotate() {
         return unsupported;
     }
     match case.holder().inspect_notes(&case.name("any")).await.ended_in_time()? {

@@ -8,7 +8,8 @@ use std::{fmt::Debug, time::Duration};
 
 use super::{
     BoxFuture,
-    case::{Case, Exchange, LONG_TTL},
+    case::{Case, Exchange},
+    constants::{ITERATIONS, LONG_TTL, SETTLE_TIME},
     poll_once_and_drop, run_concurrently,
     verdict::{Outcome, Verdict, Violation},
 };
@@ -67,7 +68,7 @@ pub(super) async fn a_request_that_was_never_polled_does_nothing(case: Case<'_>)
     let [a, b] = case.holders();
     let (free, held) = (Resources::from(case.name("free")), Resources::from(case.name("held")));
     b.acquire(held.clone(), LONG_TTL).await.must(AcquireReply::Granted)?;
-    let (backend, timeout) = (case.suite.backend, case.suite.timeout);
+    let (backend, timeout) = (case.setup.backend, case.setup.timeout);
     drop(backend.acquire(Acquire::new(&free, &a.token, LONG_TTL, timeout)));
     drop(backend.extend(Extend::new(&held, &b.token, LONG_TTL, timeout)));
     drop(backend.release(Release::new(&held, &b.token, timeout)));
@@ -171,9 +172,3 @@ fn expect_reply<'a, T: Debug + PartialEq + Send + 'a>(
 
 /// A deferred comparison of a request's reply with the expected reply.
 type ReplyCheck<'a> = Box<dyn FnOnce() -> Result<(), Violation> + Send + 'a>;
-
-/// The number of times that a check repeats a scenario whose outcome can depend on timing.
-pub(super) const ITERATIONS: usize = 20;
-/// How long a check waits before it concludes that something did not happen, such as a dropped request taking
-/// effect.
-pub(super) const SETTLE_TIME: Duration = Duration::from_millis(100);

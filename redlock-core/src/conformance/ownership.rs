@@ -8,7 +8,8 @@ use std::{sync::Arc, time::Duration};
 
 use super::{
     BoxFuture,
-    case::{Case, Exchange, Holder, LONG_TTL},
+    case::{Case, Exchange, Holder},
+    constants::LONG_TTL,
     run_concurrently,
     verdict::{Clause, Outcome, Verdict, Violation},
 };
@@ -136,7 +137,7 @@ pub(super) async fn one_of_many_contenders_wins(case: Case<'_>) -> Outcome {
 }
 
 pub(super) async fn another_instance_sees_the_keys(case: Case<'_>) -> Outcome {
-    let Some(second) = case.suite.second else {
+    let Some(second) = case.setup.second else {
         return Ok(Verdict::Skipped("no second instance of the backend was given"));
     };
     let [a, b] = case.holders();
@@ -152,13 +153,13 @@ pub(super) async fn another_instance_sees_the_keys(case: Case<'_>) -> Outcome {
 }
 
 pub(super) async fn another_instance_knows_the_server_by_the_same_identity(case: Case<'_>) -> Outcome {
-    let Some(second) = case.suite.second else {
+    let Some(second) = case.setup.second else {
         return Ok(Verdict::Skipped("no second instance of the backend was given"));
     };
     let holder = case.holder();
     let key = case.name("key");
     holder.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
-    let id = server_id(case.suite.backend);
+    let id = server_id(case.setup.backend);
     holder.with_backend(second).acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     let second_id = server_id(second);
     if id != second_id {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::future::join;
 
 use super::{
-    case::{Case, Holder, LONG_TTL},
-    suite::TOO_SLOW,
+    case::{Case, Holder},
+    constants::{LONG_TTL, TOO_SLOW},
     verdict::{Outcome, Verdict},
     watching,
 };
@@ -188,7 +188,7 @@ fn readers<'k>(case: &Case<'k>) -> [Holder<'k>; 2] {
 
 /// Skips the check if the backend does not support shared locks.
 pub(super) async fn skip_if_unsupported(case: &Case<'_>) -> Outcome {
-    Ok(if case.suite.backend.can_share() { Verdict::Passed } else { UNSUPPORTED })
+    Ok(if case.setup.backend.can_share() { Verdict::Passed } else { UNSUPPORTED })
 }
 
 pub(super) const UNSUPPORTED: Verdict = Verdict::Skipped("the backend has no shared locks");

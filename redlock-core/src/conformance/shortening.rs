@@ -5,7 +5,8 @@
 //! check.
 
 use super::{
-    case::{Case, LONG_TTL},
+    case::Case,
+    constants::LONG_TTL,
     sharing,
     verdict::{Outcome, Verdict},
 };
@@ -40,7 +41,7 @@ pub(super) async fn shortening_needs_the_token(case: Case<'_>) -> Outcome {
 }
 
 pub(super) async fn shortening_affects_only_one_reader(case: Case<'_>) -> Outcome {
-    if !case.suite.backend.can_share() {
+    if !case.setup.backend.can_share() {
         return Ok(sharing::UNSUPPORTED);
     }
     let [first, second] = case.holders().map(|holder| holder.into_reader());
@@ -59,7 +60,7 @@ pub(super) async fn shortening_affects_only_one_reader(case: Case<'_>) -> Outcom
 
 /// Skips the check if the backend does not support `shorten`.
 pub(super) async fn skip_if_unsupported(case: &Case<'_>) -> Outcome {
-    Ok(if case.suite.backend.can_shorten() { Verdict::Passed } else { UNSUPPORTED })
+    Ok(if case.setup.backend.can_shorten() { Verdict::Passed } else { UNSUPPORTED })
 }
 
 pub(super) const UNSUPPORTED: Verdict = Verdict::Skipped("the backend cannot shorten keys");

@@ -15,7 +15,9 @@ use futures_util::stream::{self, StreamExt as _};
 use super::{
     BoxFuture, CONCURRENT_CHECKS, SEQUENTIAL_CHECKS,
     case::Case,
+    constants::{DEFAULT_SLACK, DEFAULT_TIMEOUT, DEFAULT_TTL, TOO_SLOW},
     node_control::NodeControl,
+    setup::Setup,
     sharing, shortening, uptime,
     verdict::{Clause, Outcome, Passed, Verdict, Violations},
 };
@@ -48,14 +50,7 @@ use crate::{backend::LockBackend, runtime::Runtime};
 /// # }
 /// ```
 pub struct Suite<'a> {
-    pub(super) backend: &'a dyn LockBackend,
-    pub(super) runtime: &'a dyn Runtime,
-    pub(super) node: Option<&'a dyn NodeControl>,
-    pub(super) second: Option<&'a dyn LockBackend>,
-    pub(super) slack: Duration,
-    pub(super) timeout: Duration,
-    pub(super) ttl: Duration,
-    pub(super) run: u64,
+    setup: Setup<'a>,
     /// The number to give to the next `Case`, which keeps its keys and lock tokens apart from other cases.
     next_case_number: AtomicU64,
 }
@@ -64,7 +59,7 @@ impl<'a> Suite<'a> {
     /// Creates a suite for `backend` with the default settings. The suite uses `runtime` for its timers.
     #[must_use]
     pub fn new(backend: &'a dyn LockBackend, runtime: &'a dyn Runtime) -> Self {
-        Self {
+        let setup = Setup {
             backend,
             runtime,
             node: None,
@@ -74,8 +69,8 @@ impl<'a> Suite<'a> {
             ttl: DEFAULT_TTL,
             // The run ID only has to differ between runs, so it does not need a secure random generator.
             run: RandomState::new().hash_one(()),
-            next_case_number: AtomicU64::new(0),
-        }
+        };
+        Self { setup, next_case_number: AtomicU64::new(0) }
     }
 
     /// Gives the suite control of the backend's server, so that it can inject faults and count commands.
@@ -83,7 +78,7 @@ impl<'a> Suite<'a> {
     /// By default, the suite skips the checks that need this control.
     #[must_use]
     pub fn node(mut self, node: &'a dyn NodeControl) -> Self {
-        self.node = Some(node);
+        self.setup.node = Some(node);
         self
     }
 
@@ -92,7 +87,7 @@ impl<'a> Suite<'a> {
     /// By default, the suite skips the checks that compare two instances.
     #[must_use]
     pub fn second(mut self, backend: &'a dyn LockBackend) -> Self {
-        self.second = Some(backend);
+        self.setup.second = Some(backend);
         self
     }
 
@@ -101,14 +96,14 @@ impl<'a> Suite<'a> {
     /// The default is [`DEFAULT_SLACK`].
     #[must_use]
     pub fn slack(mut self, slack: Duration) -> Self {
-        self.slack = slack;
+        self.setup.slack = slack;
         self
     }
 
     /// Sets the timeout for requests to a healthy server. The default is [`DEFAULT_TIMEOUT`].
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.setup.timeout = timeout;
         self
     }
 
@@ -120,9 +115,11 @@ impl<'a> Suite<'a> {
     ///
     /// If the machine is too busy for a check to reach a result, the suite repeats the check with `ttl * 2`,
     /// then `ttl * 4`, and so on up to `ttl * 16`.
+    ///
+    /// [`LATE_SHARE`]: super::LATE_SHARE
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = ttl.max(Duration::from_millis(20));
+        self.setup.ttl = ttl.max(Duration::from_millis(20));
         self
     }
 
@@ -133,7 +130,7 @@ impl<'a> Suite<'a> {
     /// ten minutes, because the previous run's fencing counters still exist and the checks expect new ones.
     #[must_use]
     pub fn run(mut self, run: u64) -> Self {
-        self.run = run;
+        self.setup.run = run;
         self
     }
 
@@ -155,7 +152,7 @@ impl<'a> Suite<'a> {
         let mut outcomes = vec![CONCURRENT_CHECKS[0].1(self).await];
         // Look for the server's ID now. A backend knows the ID once the first check has acquired a key, but
         // may forget the ID when a later check restarts the server.
-        let has_identity = self.backend.server().is_some_and(|server| server.id.is_some());
+        let has_identity = self.setup.backend.server().is_some_and(|server| server.id.is_some());
         if outcomes[0].is_ok() {
             let others: Vec<_> = CONCURRENT_CHECKS[1..].iter().map(|(_, check)| check(self)).collect();
             outcomes.extend(stream::iter(others).buffered(MAX_CONCURRENT_CHECKS).collect::<Vec<_>>().await);
@@ -164,7 +161,7 @@ impl<'a> Suite<'a> {
             }
         }
         let has_uptime = !outcomes.iter().any(|outcome| matches!(outcome, Ok(uptime::UNSUPPORTED)));
-        let missing_protections = missing_protections(self.backend, has_identity, has_uptime);
+        let missing_protections = missing_protections(self.setup.backend, has_identity, has_uptime);
         let mut passed = Passed { missing_protections, ..Passed::default() };
         let mut violations = Vec::new();
         for ((name, _), outcome) in CONCURRENT_CHECKS.iter().chain(SEQUENTIAL_CHECKS).zip(outcomes) {
@@ -180,7 +177,7 @@ impl<'a> Suite<'a> {
         if violations.is_empty() {
             return Ok(passed);
         }
-        Err(Violations { backend: type_name_of(self.backend), violations })
+        Err(Violations { backend: type_name_of(self.setup.backend), violations })
     }
 
     /// Runs one check, and then removes the keys that the check left on the server.
@@ -194,9 +191,14 @@ impl<'a> Suite<'a> {
         body: impl Fn(Case<'k>) -> BoxFuture<'k, Outcome> + Send,
     ) -> Outcome {
         for doublings in 0..=MAX_TTL_DOUBLINGS {
-            let ttl = self.ttl * 2_u32.pow(doublings);
-            let case =
-                Case::new(self, clause, check, self.next_case_number.fetch_add(1, Ordering::Relaxed), ttl);
+            let ttl = self.setup.ttl * 2_u32.pow(doublings);
+            let case = Case::new(
+                &self.setup,
+                clause,
+                check,
+                self.next_case_number.fetch_add(1, Ordering::Relaxed),
+                ttl,
+            );
             let outcome = body(case.clone()).await;
             case.clean_up().await;
             if !matches!(outcome, Ok(TOO_SLOW)) {
@@ -210,13 +212,13 @@ impl<'a> Suite<'a> {
 impl fmt::Debug for Suite<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Suite")
-            .field("backend", &self.backend)
-            .field("node", &self.node)
-            .field("second", &self.second)
-            .field("slack", &self.slack)
-            .field("timeout", &self.timeout)
-            .field("ttl", &self.ttl)
-            .field("run", &self.run)
+            .field("backend", &self.setup.backend)
+            .field("node", &self.setup.node)
+            .field("second", &self.setup.second)
+            .field("slack", &self.setup.slack)
+            .field("timeout", &self.setup.timeout)
+            .field("ttl", &self.setup.ttl)
+            .field("run", &self.setup.run)
             .finish_non_exhaustive()
     }
 }
@@ -260,25 +262,8 @@ fn type_name_of(backend: &dyn LockBackend) -> String {
     text
 }
 
-/// The default for [`Suite::slack`]: how long a request may overrun its timeout.
-///
-/// The value is generous so that correct backends also pass on busy machines.
-pub const DEFAULT_SLACK: Duration = Duration::from_secs(2);
-/// The default for [`Suite::timeout`]: the timeout for requests to a healthy server.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The default for [`Suite::ttl`]: the TTL of the keys that the suite uses to test expiry.
-pub const DEFAULT_TTL: Duration = Duration::from_millis(200);
-/// The tolerance for late expiry: the suite accepts a key that outlives its TTL by up to `ttl / LATE_SHARE`,
-/// which is 50 ms for the default TTL of 200 ms.
-pub const LATE_SHARE: u32 = 4;
-/// How long a backend may take to work again after its server has resumed or restarted.
-pub const RECOVERY: Duration = Duration::from_secs(10);
-
 /// The number of checks that run concurrently. Concurrency saves time because most checks just wait for a key
 /// to expire.
 const MAX_CONCURRENT_CHECKS: usize = 8;
 /// The maximum number of times that the suite repeats a check with twice the TTL on a slow machine.
 const MAX_TTL_DOUBLINGS: u32 = 4;
-/// The verdict of a timing check whose requests were delayed so much that their replies prove nothing. The
-/// suite responds by repeating the check with a longer TTL.
-pub(super) const TOO_SLOW: Verdict = Verdict::Skipped("the machine was too busy for a result");

@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use super::{
-    case::{Case, Exchange, LONG_TTL},
-    suite::TOO_SLOW,
+    case::{Case, Exchange},
+    constants::{LONG_TTL, TOO_SLOW},
     verdict::{Clause, Outcome, Verdict, Violation},
 };
 use crate::backend::{AcquireReply, BackendErrorKind, ReleaseReply};

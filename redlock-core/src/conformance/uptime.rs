@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use super::{
-    case::{Case, LONG_TTL},
+    case::Case,
+    constants::{LONG_TTL, RECOVERY},
     node_control::FaultOutcome,
-    suite::RECOVERY,
     verdict::{Clause, Outcome, Verdict, Violation},
 };
 use crate::backend::{AcquireReply, BackendErrorKind};
@@ -46,7 +46,7 @@ pub(super) async fn a_restart_begins_a_new_uptime(case: Case<'_>) -> Outcome {
     }
     case.sleep(case.ttl).await;
     let restarted = case.now();
-    let Some(node) = case.suite.node else { return Ok(CANNOT_RESTART) };
+    let Some(node) = case.setup.node else { return Ok(CANNOT_RESTART) };
     if node.restart_empty().await == FaultOutcome::NotPossible {
         return Ok(CANNOT_RESTART);
     }
@@ -54,7 +54,7 @@ pub(super) async fn a_restart_begins_a_new_uptime(case: Case<'_>) -> Outcome {
     case.wait_for_recovery().await?;
     // The backend may not know the new uptime yet when its first reply arrives, so keep sending requests
     // until the uptime is known.
-    while case.suite.backend.uptime().is_err() && case.now() - restarted < RECOVERY {
+    while case.setup.backend.uptime().is_err() && case.now() - restarted < RECOVERY {
         a.acquire(&key, LONG_TTL).await.ended_in_time()?.ok();
     }
     let (uptime, max_uptime) = (uptime(&case)?, case.now() - restarted);
@@ -71,7 +71,7 @@ pub(super) async fn a_restart_begins_a_new_uptime(case: Case<'_>) -> Outcome {
 ///
 /// A backend without support must return a `Rejected` error, so any other error is a violation.
 fn uptime(case: &Case<'_>) -> Result<Option<Duration>, Violation> {
-    match case.suite.backend.uptime() {
+    match case.setup.backend.uptime() {
         Ok(uptime) => Ok(Some(uptime)),
         Err(error) if error.kind() == BackendErrorKind::Rejected => Ok(None),
         Err(error) => {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 
 use super::{
-    case::{Case, Holder, LONG_TTL},
-    order::{ITERATIONS, SETTLE_TIME},
+    case::{Case, Holder},
+    constants::{ITERATIONS, LONG_TTL, SETTLE_TIME},
     poll_once_and_drop,
     verdict::{Clause, Outcome, Verdict, Violation},
 };
@@ -62,7 +62,7 @@ pub(super) async fn a_watch_ends_at_a_release_by_anybody(case: Case<'_>) -> Outc
     for iteration in 0..ITERATIONS {
         let [a, b] = case.holders();
         let (a, b) =
-            (a.with_backend(case.suite.second.unwrap_or(case.suite.backend)), b.eager(iteration % 2 == 1));
+            (a.with_backend(case.setup.second.unwrap_or(case.setup.backend)), b.eager(iteration % 2 == 1));
         let key = case.name(&format!("key {iteration}"));
         a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
         let pause = Duration::from_millis(iteration as u64);
@@ -195,7 +195,7 @@ pub(super) async fn watch_until_free(
             return holder.release(keys).await.must(ReleaseReply::Removed);
         }
         probe.must(AcquireReply::Refused)?;
-        if case.now() - start > 2 * case.suite.timeout {
+        if case.now() - start > 2 * case.setup.timeout {
             return Err(
                 case.violation("the watch completes when the keys are free", "the keys were still held")
             );

@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     super::{
-        suite::LATE_SHARE,
+        constants::LATE_SHARE,
         verdict::{Clause, Violation},
     },
     Case,
@@ -106,7 +106,7 @@ impl<T: Debug> Exchange<'_, T> {
     fn timeout_violation(&self) -> Violation {
         let expected = format!(
             "the request ends within its timeout of {:?}, plus {:?} of slack",
-            self.timeout, self.case.suite.slack
+            self.timeout, self.case.setup.slack
         );
         self.case.violation_at(self.step, Clause::BoundedByTimeout, expected, self.describe())
     }

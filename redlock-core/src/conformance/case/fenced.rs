@@ -5,10 +5,10 @@
 
 use std::{num::NonZeroU64, time::Duration};
 
-use super::{Exchange, Holder, LONG_TTL};
+use super::{Exchange, Holder};
 use crate::{
     backend::{Acquire, AcquireFenced, BackendErrorKind, FencedReply, Raise},
-    conformance::verdict::Violation,
+    conformance::{constants::LONG_TTL, verdict::Violation},
     resources::Resources,
 };
 
