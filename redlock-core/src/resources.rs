@@ -74,6 +74,30 @@ impl Resources {
         self.0.iter().map(String::as_str)
     }
 
+    /// Returns the number of names.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// assert_eq!(redlock_core::Resources::from(["b", "a"]).len(), 2);
+    /// ```
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns whether there are no names. The lock manager never sends a backend a request without names.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// assert!(!redlock_core::Resources::from("a").is_empty());
+    /// ```
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the keys for these names, by putting `prefix` before each name. An empty name stays empty, so
     /// that `validate` still rejects it.
     pub(crate) fn with_prefix(&self, prefix: &str) -> Self {
