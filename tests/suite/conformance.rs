@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 
 use redlock_core::{
-    LockBackend,
-    conformance::{self, Suite, Violation, Violations},
+    LockBackend, Runtime as _,
+    conformance::{self, Clause, Suite, Violation, Violations},
 };
-use redlock_tests::harness::{Harness, MinimalBackend};
+use redlock_tests::harness::{Harness, MinimalBackend, ms};
 
 use self::{
-    defective::{Defective, Fault, Verb},
+    defective::{Defective, Fault, Reply, Verb},
     defects::{DEFECTS, Defect},
 };
 
@@ -118,6 +118,84 @@ fn suite_reports_all_violations_unless_basic_locking_fails() {
     assert!(many.iter().len() > 5, "{many}");
     let first = violations("refuses everybody");
     assert_eq!(first.iter().len(), 1, "{first}");
+}
+
+/// The backend behaves like a plain `SET NX` and a plain `PEXPIRE`. Many checks rely on the two clauses that
+/// it breaks, and would blame their own clauses.
+#[test]
+fn report_leads_with_the_faults_that_other_checks_depend_on() {
+    let fault = Fault::Instead(|backend, request| {
+        if request.verb == Verb::Extend && backend.holds_all(request) {
+            backend.set_ttl(&request.names, request.ttl);
+        }
+        (request.verb == Verb::Acquire && !backend.all_free(request)).then_some(Ok(Reply::No))
+    });
+    let blamed_clauses = |verb, fault| {
+        let violations = Harness::new(1).test(async |harness| {
+            let backend = Defective::new(harness, verb, fault);
+            conformance::check(&backend, &harness.runtime).await.unwrap_err()
+        });
+        let report = violations.to_string();
+        assert!(report.contains("may be consequences"), "{report}");
+        assert!(violations.iter().all(|violation| report.contains(violation.check())), "{report}");
+        let blamed = violations.iter().take_while(|violation| report.contains(&violation.to_string()));
+        blamed.map(Violation::clause).collect::<Vec<_>>()
+    };
+    assert_eq!(blamed_clauses(Verb::Any, fault), [Clause::Idempotent, Clause::ExtendNeverShortens]);
+    // A wrong TTL also fails the checks of clauses 3 and 4, which this backend keeps.
+    let rounding = defect("rounds up to seconds");
+    assert_eq!(blamed_clauses(rounding.verb, rounding.fault), [Clause::HeldByToken]);
+}
+
+#[test]
+fn backend_that_never_names_the_holder_passes_with_a_warning() {
+    Harness::new(1).test(async |harness| {
+        let backend = Defective::new(harness, Verb::Any, Fault::Before(|_, _| {}));
+        let report = conformance::check(&backend, &harness.runtime).await.unwrap().to_string();
+        assert!(report.lines().nth(1).unwrap().contains("`HeldBy`"), "{report}");
+    });
+}
+
+/// Delays each of the first requests of each check in turn, either before or after the node has run it.
+#[test]
+fn one_slow_request_or_reply_is_not_a_violation() {
+    // Each request takes one entry from `memory`, which holds its two delays in milliseconds.
+    let fault = Fault::InsteadAsync(|backend, request| {
+        Box::pin(async move {
+            let entry = backend.memory().pop_front().filter(|_| request.timeout > ms(1_000));
+            let Some((before, after)) = entry.as_deref().and_then(|entry| entry.split_once(' ')) else {
+                return backend.send(&request).await;
+            };
+            if before != "0" {
+                backend.runtime.sleep(ms(before.parse().unwrap())).await;
+            }
+            let answer = backend.send(&request).await;
+            backend.runtime.sleep(ms(after.parse().unwrap())).await;
+            answer
+        })
+    });
+    let (mut checks, mut accusations) = (BTreeSet::new(), Vec::new());
+    for defect in DEFECTS.iter().filter(|defect| checks.insert(defect.check)) {
+        for delays in ["0 150", "0 350", "150 0", "350 0"] {
+            // A delay before the node would let concurrent requests overtake, which does break the contract.
+            let is_concurrent = matches!(defect.clause, Clause::InOrder | Clause::WatchMissesNothing)
+                || ["one_of_many_contenders_wins", "several_resources_are_taken_at_one_instant"]
+                    .contains(&defect.check);
+            if is_concurrent && !delays.starts_with('0') {
+                continue;
+            }
+            for position in 0..8 {
+                let outcome = Harness::new(1).test(async |harness| {
+                    let backend = Defective::new(harness, Verb::Any, fault);
+                    backend.memory().resize(position, String::new());
+                    backend.memory().push_back(delays.to_owned());
+                    (defect.run)(&Suite::new(&backend, &harness.runtime)).await
+                });
+                accusations.extend(outcome.err().map(|_| (defect.check, position, delays)));
+            }
+        }
+    }
+    assert_eq!(accusations, []);
 }
 
 #[test]

@@ -116,6 +116,7 @@ impl<'k> Case<'k> {
             timeout,
             eager: false,
             shared: false,
+            names_holder: false,
             unlogged: false,
         }
     }
@@ -313,6 +314,8 @@ pub(super) struct Holder<'k> {
     eager: bool,
     /// Whether this client requests shared (read) locks instead of exclusive locks.
     shared: bool,
+    /// Whether this client's `acquire` requests allow the reply `HeldBy`.
+    names_holder: bool,
     /// Whether this client's requests are left out of the log.
     unlogged: bool,
 }
@@ -333,6 +336,11 @@ impl<'k> Holder<'k> {
         Self { shared: true, ..self }
     }
 
+    /// Makes this client's `acquire` requests allow the reply `HeldBy`.
+    pub(super) fn asking_for_the_holder(self) -> Self {
+        Self { names_holder: true, ..self }
+    }
+
     /// Returns a client with the same lock token, which sends its requests through `backend`.
     pub(super) fn with_backend(&self, backend: &'k dyn LockBackend) -> Self {
         Self { backend, ..self.clone() }
@@ -351,7 +359,7 @@ impl<'k> Holder<'k> {
         let resources = names.into();
         self.case.track_for_cleanup(&resources, &self.token, self.shared);
         let request = Acquire::new(&resources, &self.token, ttl, self.timeout);
-        let request = Acquire { shared: self.shared, ..request };
+        let request = Acquire { shared: self.shared, names_holder: self.names_holder, ..request };
         self.send(
             &format!("sends acquire ({}TTL {ttl:?}) for", self.shared_label()),
             &resources,

@@ -67,9 +67,10 @@ pub(super) async fn an_extension_lengthens_the_ttl(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
     let a = case.holder();
     let key = case.name("key");
-    a.acquire(&key, ttl).await.must(AcquireReply::Granted)?;
+    let acquired = a.acquire(&key, ttl).await;
+    acquired.must(AcquireReply::Granted)?;
     let extended = a.extend(&key, 2 * ttl).await;
-    if extended.must(AcquireReply::Granted).is_err() && extended.ended_at - extended.started_at > ttl / 2 {
+    if extended.ended_at >= acquired.expiry_window(ttl).earliest() {
         return Ok(TOO_SLOW);
     }
     extended.must(AcquireReply::Granted)?;
@@ -112,7 +113,8 @@ pub(super) async fn an_extension_never_shortens(case: Case<'_>) -> Outcome {
         return Ok(TOO_SLOW);
     }
     extended.must(AcquireReply::Granted)?;
-    if extended.started_at + ttl > acquired.started_at + 2 * ttl {
+    if extended.ended_at + ttl > acquired.started_at + 2 * ttl {
+        // The extension may have arrived so late that it rightly made the key expire later.
         return Ok(TOO_SLOW);
     }
     let verdict = case.must_expire_in(&key, acquired.expiry_window(2 * ttl)).await?;

@@ -15,13 +15,16 @@ use futures_util::stream::{self, StreamExt as _};
 use super::{
     BoxFuture, CONCURRENT_CHECKS, SEQUENTIAL_CHECKS,
     case::Case,
-    constants::{DEFAULT_SLACK, DEFAULT_TIMEOUT, DEFAULT_TTL, TOO_SLOW},
+    constants::{DEFAULT_SLACK, DEFAULT_TIMEOUT, DEFAULT_TTL, LONG_TTL, TOO_SLOW},
     node_control::NodeControl,
     setup::Setup,
     sharing, shortening, uptime,
-    verdict::{Clause, Outcome, Passed, Verdict, Violations},
+    verdict::{Clause, Outcome, Passed, Verdict, Violation, Violations},
 };
-use crate::{backend::LockBackend, runtime::Runtime};
+use crate::{
+    backend::{AcquireReply, LockBackend, inspect::HolderPrefix},
+    runtime::Runtime,
+};
 
 /// A configurable run of the conformance checks against one backend.
 ///
@@ -161,8 +164,7 @@ impl<'a> Suite<'a> {
             }
         }
         let has_uptime = !outcomes.iter().any(|outcome| matches!(outcome, Ok(uptime::UNSUPPORTED)));
-        let missing_protections = missing_protections(self.setup.backend, has_identity, has_uptime);
-        let mut passed = Passed { missing_protections, ..Passed::default() };
+        let mut passed = Passed::default();
         let mut violations = Vec::new();
         for ((name, _), outcome) in CONCURRENT_CHECKS.iter().chain(SEQUENTIAL_CHECKS).zip(outcomes) {
             match outcome {
@@ -175,9 +177,29 @@ impl<'a> Suite<'a> {
             }
         }
         if violations.is_empty() {
+            let names_holder = self.names_holder().await;
+            passed.missing_protections =
+                missing_protections(self.setup.backend, names_holder, has_identity, has_uptime);
             return Ok(passed);
         }
-        Err(Violations { backend: type_name_of(self.setup.backend), violations })
+        let causes = move_causes_to_front(&mut violations);
+        Err(Violations { backend: type_name_of(self.setup.backend), violations, causes })
+    }
+
+    /// Returns whether the backend identifies the holder when it refuses an `acquire`.
+    ///
+    /// This is not one of the checks, because the contract also allows the reply `Refused`.
+    async fn names_holder(&self) -> bool {
+        let outcome = self.run_check(Clause::HeldByToken, "names_holder", |case| {
+            Box::pin(async move {
+                let ([a, b], key) = (case.holders(), case.name("key"));
+                a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+                let held_by_a = AcquireReply::HeldBy(HolderPrefix::of(a.token.as_str().as_bytes()));
+                b.asking_for_the_holder().acquire(&key, LONG_TTL).await.must(held_by_a)?;
+                Ok(Verdict::Passed)
+            })
+        });
+        outcome.await.is_ok()
     }
 
     /// Runs one check, and then removes the keys that the check left on the server.
@@ -223,8 +245,33 @@ impl fmt::Debug for Suite<'_> {
     }
 }
 
+/// Moves the violations that probably caused the others to the front, and returns their number.
+///
+/// These are the violations of the first group in `FOUNDATIONS` that has any, at most one for each clause.
+fn move_causes_to_front(violations: &mut [Violation]) -> usize {
+    let mut causes = 0;
+    for group in FOUNDATIONS {
+        for position in 0..violations.len() {
+            let Violation { check, clause, .. } = violations[position];
+            if group.contains(&check) && violations[..causes].iter().all(|cause| cause.clause != clause) {
+                violations[causes..=position].rotate_right(1);
+                causes += 1;
+            }
+        }
+        if causes > 0 {
+            break;
+        }
+    }
+    causes
+}
+
 /// Returns a description of each protection that the backend cannot provide, for the suite's report.
-fn missing_protections(backend: &dyn LockBackend, has_identity: bool, has_uptime: bool) -> Vec<&'static str> {
+fn missing_protections(
+    backend: &dyn LockBackend,
+    names_holder: bool,
+    has_identity: bool,
+    has_uptime: bool,
+) -> Vec<&'static str> {
     let mut missing = Vec::new();
     if !has_identity {
         missing.push(
@@ -235,6 +282,12 @@ fn missing_protections(backend: &dyn LockBackend, has_identity: bool, has_uptime
         missing.push(
             "The restart guard: `uptime()` is not supported, so `max_ttl` cannot exclude a server that has just \
              restarted.",
+        );
+    }
+    if !names_holder {
+        missing.push(
+            "Split vote detection: `acquire` does not reply `HeldBy` with the holder's token, so competing \
+             clients can all get `Contended` although none of them holds the lock.",
         );
     }
     if !backend.can_fence() {
@@ -262,6 +315,18 @@ fn type_name_of(backend: &dyn LockBackend) -> String {
     text
 }
 
+/// The checks of the behavior that other checks rely on. For example, many checks prove that a client holds a
+/// key by extending the key by 1 ms, which makes the key expire if `extend` can shorten a TTL. Each group
+/// relies on the groups before it.
+const FOUNDATIONS: [&[&str]; 3] = [
+    &["a_held_key_is_refused_to_others"],
+    &["a_key_lives_for_its_ttl"],
+    &[
+        "a_repeated_acquire_is_granted_and_extends_nothing",
+        "a_repeated_acquire_shortens_nothing",
+        "an_extension_never_shortens",
+    ],
+];
 /// The number of checks that run concurrently. Concurrency saves time because most checks just wait for a key
 /// to expire.
 const MAX_CONCURRENT_CHECKS: usize = 8;

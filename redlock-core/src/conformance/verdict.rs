@@ -238,6 +238,10 @@ impl Error for Violation {}
 
 /// The error that the suite returns for a backend that breaks the contract. It lists every [`Violation`].
 ///
+/// Some faults also fail the checks of other clauses. If the backend has such faults, the printed report
+/// describes them first, and lists the other failed checks only by name. [`iter`](Self::iter) returns all
+/// violations, in the same order.
+///
 /// # Examples
 ///
 /// ```
@@ -254,6 +258,8 @@ pub struct Violations {
     /// The name of the backend's type.
     pub(super) backend: String,
     pub(super) violations: Vec<Violation>,
+    /// The number of violations at the front of the list that may have caused the others.
+    pub(super) causes: usize,
 }
 
 impl Violations {
@@ -269,10 +275,19 @@ impl fmt::Display for Violations {
         let number = self.violations.len();
         let noun = if number == 1 { "violation" } else { "violations" };
         write!(f, "{number} {noun} of the `LockBackend` contract by {}", self.backend)?;
-        for violation in &self.violations {
-            write!(f, "\n\n{violation}")?;
+        let (causes, others) = self.violations.split_at(self.causes);
+        if causes.is_empty() || others.is_empty() {
+            return self.iter().try_for_each(|violation| write!(f, "\n\n{violation}"));
         }
-        Ok(())
+        write!(f, "\nStart here, because other checks rely on this behavior:")?;
+        for cause in causes {
+            write!(f, "\n  * {}: {}", cause.clause, cause.clause.rule())?;
+        }
+        for cause in causes {
+            write!(f, "\n\n{cause}")?;
+        }
+        write!(f, "\n\nThe other failures may be consequences. Fix the above, and run the suite again:")?;
+        others.iter().try_for_each(|other| write!(f, "\n  * {}", other.check))
     }
 }
 
