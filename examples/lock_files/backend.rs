@@ -23,9 +23,9 @@ use std::{
 
 use redlock_core::{
     Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, LockBackend, Release, ReleaseReply,
-    Resources, Token, async_trait,
+    Resources, Runtime, Token, TokioRuntime, async_trait, node::HolderPrefix,
 };
-use tokio::{sync::oneshot, time::timeout};
+use tokio::sync::oneshot;
 
 /// Maps each locked resource to its lock token and its expiry time, in milliseconds since the Unix epoch.
 type Keys = BTreeMap<String, (String, u64)>;
@@ -68,12 +68,23 @@ impl LockDirectory {
         let (sender, answer) = oneshot::channel();
         let request = move |directory: &Path| {
             let change = |keys: &mut Keys, now| change(keys, names.as_slice(), token.as_str(), now);
-            let _ = sender.send(update_keys(directory, deadline, change));
+            // Skip a request that was dropped or has timed out while it was waiting (clause 7).
+            let is_abandoned = || sender.is_closed() || Instant::now() >= deadline;
+            let result = update_keys(directory, is_abandoned, change);
+            let _ = sender.send(result);
         };
         let _ = self.queue.send(Box::new(request));
-        match timeout(time_limit, answer).await {
-            Ok(Ok(Ok(Some(reply)))) => Ok(reply),
-            Ok(Ok(Err(error))) => {
+        // Do not use tokio's own timers here. They panic if the request outlives its runtime, as the release
+        // of a lock that is dropped at the end of `main` does.
+        let timer = TokioRuntime::current().sleep(time_limit);
+        let answer = tokio::select! {
+            biased;
+            answer = answer => answer.ok(),
+            () = timer => None,
+        };
+        match answer {
+            Some(Ok(Some(reply))) => Ok(reply),
+            Some(Err(error)) => {
                 Err(BackendError::new(classify(&error), "cannot use the folder").with_source(error))
             }
             _ => Err(BackendError::timed_out(time_limit)),
@@ -84,10 +95,13 @@ impl LockDirectory {
 #[async_trait]
 impl LockBackend for LockDirectory {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        let ttl = request.ttl.as_millis() as u64;
+        let (ttl, names_holder) = (request.ttl.as_millis() as u64, request.names_holder);
         let change = move |keys: &mut Keys, names: &[String], token: &str, now: u64| {
-            if names.iter().any(|name| keys.get(name).is_some_and(|(holder, _)| holder != token)) {
-                return AcquireReply::Refused;
+            let mut holders = names.iter().filter_map(|name| keys.get(name));
+            if let Some((holder, _)) = holders.find(|(holder, _)| holder != token) {
+                // Naming the holder lets the lock manager tell a held lock from a split vote.
+                let held_by = AcquireReply::HeldBy(HolderPrefix::of(holder.as_bytes()));
+                return if names_holder { held_by } else { AcquireReply::Refused };
             }
             for name in names {
                 // If the key already holds this token, the request is a repeat and must not change the key's
@@ -131,10 +145,10 @@ impl LockBackend for LockDirectory {
 
 /// Reads the directory's keys, applies `change`, and writes the keys back. A file lock excludes all other
 /// processes meanwhile, which makes the change atomic (clause 2). Returns `None` without changing anything if
-/// `deadline` has passed by the time the file lock is acquired (clause 7).
+/// the request has been abandoned by the time the file lock is acquired.
 fn update_keys<T>(
     directory: &Path,
-    deadline: Instant,
+    is_abandoned: impl FnOnce() -> bool,
     change: impl FnOnce(&mut Keys, u64) -> T,
 ) -> io::Result<Option<T>> {
     let (file, new_file) = (directory.join("keys"), directory.join("keys.new"));
@@ -142,7 +156,7 @@ fn update_keys<T>(
     // the `fs4` crate.
     let lock = File::options().create(true).append(true).open(directory.join("lock"))?;
     fs4::FileExt::lock(&lock)?;
-    if Instant::now() >= deadline {
+    if is_abandoned() {
         return Ok(None);
     }
     let mut keys: Keys = match fs::read(&file) {

@@ -1,11 +1,18 @@
 //! Tests the directory backend on temporary directories. The conformance suite checks the `LockBackend`
 //! contract while it injects faults, and a test with two processes checks mutual exclusion between processes.
 
-use std::{fs::File, path::Path, process::Command, sync::Mutex};
+use std::{
+    fs::File,
+    path::Path,
+    process::Command,
+    sync::Mutex,
+    task::{Context, Waker},
+};
 
 use redlock_core::{
-    async_trait,
+    Resources, Token, async_trait,
     conformance::{FaultOutcome, NodeControl, Suite},
+    node::{Acquire, AcquireReply, HolderPrefix, LockBackend},
 };
 use tempfile::TempDir;
 
@@ -40,6 +47,50 @@ async fn directory_backend_passes_the_conformance_suite_with_faults() {
     }
     assert_eq!(skipped.len(), expected_skips.iter().map(|(_, checks)| checks).sum::<usize>(), "{skipped:?}");
     assert_eq!(fs::read_to_string(directory.path().join("keys")).unwrap(), "{}", "no key should remain");
+}
+
+#[tokio::test]
+async fn refusal_names_the_holder() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, name) = (LockDirectory::open(directory.path()), Resources::from("key"));
+    node.acquire(Acquire::new(&name, &token("a"), MINUTE, MINUTE)).await.unwrap();
+    let other = token("b");
+    let mut request = Acquire::new(&name, &other, MINUTE, MINUTE);
+    request.names_holder = true;
+    assert_eq!(node.acquire(request).await.unwrap(), AcquireReply::HeldBy(HolderPrefix::of(b"aaaaaaaa")));
+}
+
+#[tokio::test]
+async fn queued_request_is_skipped_after_a_drop() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, name) = (LockDirectory::open(directory.path()), Resources::from("key"));
+    let file_lock = lock_file(directory.path());
+    fs4::FileExt::lock(&file_lock).unwrap();
+    let first = token("a");
+    let request = node.acquire(Acquire::new(&name, &first, MINUTE, MINUTE));
+    tokio::time::timeout(Duration::from_millis(10), request).await.unwrap_err();
+    drop(file_lock);
+    let reply = node.acquire(Acquire::new(&name, &token("b"), MINUTE, MINUTE)).await.unwrap();
+    assert_eq!(reply, AcquireReply::Granted);
+}
+
+/// If a program drops a lock and returns from `main`, the library finishes the release on another runtime.
+#[test]
+fn queued_request_outlives_the_runtime_that_started_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let (node, name, token) = (LockDirectory::open(directory.path()), Resources::from("key"), token("a"));
+    let file_lock = lock_file(directory.path());
+    fs4::FileExt::lock(&file_lock).unwrap();
+    let mut request = node.acquire(Acquire::new(&name, &token, MINUTE, MINUTE));
+    for _ in 0..2 {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let _inside = runtime.enter();
+        assert!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+    }
+}
+
+fn token(digit: &str) -> Token {
+    digit.repeat(40).parse().unwrap()
 }
 
 /// Runs the test binary twice as a child process. Each child runs this same test, sees the environment
@@ -148,3 +199,5 @@ fn lock_file(directory: &Path) -> File {
 const DIRECTORY_VARIABLE: &str = "REDLOCK_LOCK_FILES_TEST";
 /// The number of times that each child process increments the counter.
 const INCREMENTS: u64 = 50;
+/// A TTL and a timeout that no test reaches.
+const MINUTE: Duration = Duration::from_secs(60);

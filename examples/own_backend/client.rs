@@ -2,7 +2,12 @@
 //! TCP connection, encodes commands and decodes replies. `redlock_core::redis::Node` does the rest: it
 //! chooses the commands, interprets replies and errors, and decides when to reconnect.
 
-use std::{io, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    io,
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use redlock_core::{
     BackendError, BackendErrorKind, BoxFuture, Runtime, TokioRuntime,
@@ -14,10 +19,17 @@ use tokio::{
     sync::{mpsc, oneshot},
 };
 
-/// A handle to one TCP connection. It queues each encoded command, together with a channel for the reply, for
-/// the task that owns the socket.
+/// A handle to one TCP connection. It queues each command for the task that owns the socket.
 #[derive(Clone)]
-pub(crate) struct Connection(mpsc::UnboundedSender<(Vec<u8>, oneshot::Sender<Value>)>);
+pub(crate) struct Connection(mpsc::UnboundedSender<QueuedCommand>);
+
+/// An encoded command that waits to be written to the socket.
+struct QueuedCommand {
+    packed: Vec<u8>,
+    queued_at: Instant,
+    timeout: Duration,
+    reply: oneshot::Sender<Result<Value, BackendError>>,
+}
 
 /// Creates a node for the server at `address`, which has the form `host:port`.
 pub(crate) fn node(address: String) -> Node<Connection> {
@@ -58,13 +70,13 @@ impl ClientConnection for Connection {
         packed.into_bytes()
     }
 
-    async fn send(&mut self, packed: Vec<u8>, _: Duration) -> Result<Value, BackendError> {
+    async fn send(&mut self, packed: Vec<u8>, timeout: Duration) -> Result<Value, BackendError> {
         let (sender, reply) = oneshot::channel();
-        drop(self.0.send((packed, sender)));
+        drop(self.0.send(QueuedCommand { packed, queued_at: Instant::now(), timeout, reply: sender }));
         let closed = |_| {
             BackendError::new(BackendErrorKind::Indeterminate, "the connection was closed").disconnected()
         };
-        reply.await.map_err(closed)
+        reply.await.map_err(closed)?
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {
@@ -75,20 +87,26 @@ impl ClientConnection for Connection {
 /// Writes the queued commands to the socket, and passes each reply to the caller that is waiting for it.
 /// Redis replies in the order of the commands, so each reply belongs to the oldest waiting caller. Returns
 /// when reading or writing fails, or when the last `Connection` handle is dropped.
-async fn drive(stream: TcpStream, mut commands: mpsc::UnboundedReceiver<(Vec<u8>, oneshot::Sender<Value>)>) {
+async fn drive(stream: TcpStream, mut commands: mpsc::UnboundedReceiver<QueuedCommand>) {
     let (replies, mut stream) = stream.into_split();
     let (sent, mut waiting) = mpsc::unbounded_channel();
     let writing = async {
-        while let Some((command, reply)) = commands.recv().await {
+        while let Some(QueuedCommand { packed, queued_at, timeout, reply }) = commands.recv().await {
+            // Skip a request that was dropped or has timed out while it was waiting. A late acquire would
+            // block the lock for a client that has already given up.
+            if reply.is_closed() || queued_at.elapsed() >= timeout {
+                drop(reply.send(Err(BackendError::timed_out(timeout))));
+                continue;
+            }
             drop(sent.send(reply));
-            stream.write_all(&command).await?;
+            stream.write_all(&packed).await?;
         }
         Ok::<_, io::Error>(())
     };
     let reading = async {
         let mut replies = BufReader::new(replies);
         while let Some(reply) = waiting.recv().await {
-            drop(reply.send(read_value(&mut replies).await?));
+            drop(reply.send(Ok(read_value(&mut replies).await?)));
         }
         Ok::<_, io::Error>(())
     };

@@ -8,8 +8,9 @@ use std::{
 };
 
 use redlock_core::{
-    async_trait,
+    Resources, Token, async_trait,
     conformance::{FaultOutcome, NodeControl, Suite},
+    node::{Acquire, AcquireReply, LockBackend, Release},
 };
 
 use super::*;
@@ -23,6 +24,37 @@ async fn custom_client_passes_the_conformance_suite_with_faults() {
     // The suite skips a check that it cannot run, so make sure that these fault checks really ran.
     for check in ["a_slow_reply_is_awaited", "a_node_that_is_down_fails_before_the_deadline"] {
         assert!(passed.passed().contains(&check), "{passed}");
+    }
+    assert!(!passed.to_string().contains("HeldBy"), "{passed}");
+}
+
+#[tokio::test]
+async fn queued_requests_are_not_sent_after_a_drop_or_a_timeout() {
+    let server = Server::start();
+    let node = client::node(server.address());
+    let [token, other] = ["a", "b"].map(|digit| digit.repeat(40).parse::<Token>().unwrap());
+    let [first, dropped, late] = ["first", "dropped", "late"].map(Resources::from);
+    let (long, short) = (Duration::from_secs(60), Duration::from_millis(300));
+    node.acquire(Acquire::new(&first, &token, long, long)).await.unwrap();
+    server.signal("-STOP");
+    // One large request fills the socket's buffers, so that the next requests stay in the client's queue.
+    let filler = Resources::from("f".repeat(1 << 25));
+    let (released, (), ()) = tokio::join!(
+        biased;
+        node.release(Release::new(&filler, &token, long)),
+        async {
+            let request = node.acquire(Acquire::new(&dropped, &token, long, long));
+            tokio::time::timeout(short, request).await.unwrap_err();
+        },
+        async {
+            node.acquire(Acquire::new(&late, &token, long, 2 * short)).await.unwrap_err();
+            server.signal("-CONT");
+        },
+    );
+    released.unwrap();
+    for name in [&dropped, &late] {
+        let reply = node.acquire(Acquire::new(name, &other, long, long)).await.unwrap();
+        assert_eq!(reply, AcquireReply::Granted, "the request for {name} was sent");
     }
 }
 
