@@ -89,6 +89,9 @@ pub use self::requests::{
 /// have no effect. A single connection or a single queue preserves the order, but a connection pool does not.
 /// See [Queues and pools](#queues-and-pools).
 ///
+/// A request may outlive the runtime that first polled it. See
+/// [Where a request is polled](#where-a-request-is-polled).
+///
 /// ## Clause 6: one round trip, at most once
 ///
 /// Each request must be a single command, sent at most once. The backend must never resend a command that the
@@ -253,6 +256,16 @@ pub use self::requests::{
 /// once, and every other optional ability. Put `#[deny(clippy::missing_trait_methods)]` on the implementation
 /// to catch a missing method. `examples/wrapper.rs` in the repository is a complete wrapper.
 ///
+/// # Where a request is polled
+///
+/// A request can be polled on any thread, and can move to another async runtime between two polls. For
+/// example, if a program drops a lock and returns from `main`, its tokio runtime shuts down, and
+/// a thread of the library continues to poll the release.
+///
+/// A request must therefore not hold anything that panics once its runtime has shut down. Tokio's `sleep` and
+/// `timeout` do panic then. Use [`Runtime::sleep`](crate::Runtime::sleep) of `TokioRuntime` instead, which
+/// moves with the request. Channels work on every runtime.
+///
 /// # Queues and pools
 ///
 /// To preserve the order that clause 5 requires, give each node a single queue, and add each command to it
@@ -274,6 +287,10 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// Returns [`AcquireReply::Granted`] if all of the keys now hold the token. Otherwise the node changes
     /// nothing and returns [`AcquireReply::Refused`], or [`AcquireReply::HeldBy`] if the request has
     /// [`names_holder`](Acquire::names_holder) set.
+    ///
+    /// Reply `HeldBy` whenever the request allows it. Without it, the lock manager cannot tell a held lock
+    /// from a split vote, in which each of several clients is granted a minority of the nodes. All of those
+    /// clients can then get [`Error::Contended`](crate::Error::Contended), although none holds the lock.
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError>;
 
     /// Makes every resource's key live for at least `ttl` from now, if all of the keys hold the lock token.

@@ -29,7 +29,7 @@ pub struct Acquire<'a> {
     /// Whether the node is allowed to identify the current holder when it refuses the request.
     ///
     /// If this is set, the backend may reply with [`AcquireReply::HeldBy`](crate::AcquireReply::HeldBy),
-    /// which saves the lock manager a separate `inspect` request. If readers hold one of the keys and a
+    /// which lets the lock manager tell a held lock from a split vote. If readers hold one of the keys and a
     /// writer holds another, the reply should identify the writer.
     pub names_holder: bool,
     /// Whether the request restores keys that this node has lost, for a lock that the client still holds.
