@@ -1,8 +1,24 @@
 //! Adapts the advice in the library's messages to the command.
 //!
 //! The library addresses Rust programmers, so its messages may recommend a method, or a URL scheme that the
-//! command refuses. These messages reach the command as text, often nested in other messages. The `output`
-//! module therefore passes everything that it prints through [`for_command`].
+//! command refuses. These messages reach the command as text, often nested in other messages. Pass the
+//! text of every library error and warning through this module, but no lock names or notes: they may contain
+//! the same phrases, and must be printed unchanged.
+
+use redlock_redis_rs::Error;
+
+/// Returns the message of `error` with its advice adapted, and with its lock names and note unchanged.
+pub(crate) fn for_lock_error(error: &Error) -> String {
+    let text = error.to_string();
+    // The names and the note precede the advice about a key without an expiry, and the servers' replies.
+    let advice_start = match error.report() {
+        Some(report) if report.non_expiring_key().is_some() => text.rfind(" has no expiry"),
+        Some(report) => text.rfind(&report.to_string()),
+        None => Some(0),
+    };
+    let (subject, advice) = text.split_at(advice_start.unwrap_or(text.len()));
+    format!("{subject}{}", for_command(advice))
+}
 
 /// Returns `text` with the library's advice replaced by advice that a user of the command can follow.
 pub(crate) fn for_command(text: &str) -> String {

@@ -135,8 +135,8 @@ pub(crate) struct Run {
 
     /// Which processes get forwarded signals and the first SIGTERM.
     ///
-    /// Use mixed for a service that stops its own workers, and group for a shell script. In both modes, the
-    /// remaining processes are stopped after the command, and SIGKILL reaches all of them.
+    /// Use mixed for a service that stops its own workers, and group for a shell script. With mixed, the
+    /// other processes get SIGTERM once the command has exited. In both modes, SIGKILL reaches all of them.
     #[arg(long, value_name = "MODE", value_enum, default_value_t = KillMode::Group)]
     #[arg(help_heading = "Signals and terminal")]
     pub(crate) kill_mode: KillMode,
@@ -260,7 +260,7 @@ impl Run {
 /// Which processes get forwarded signals and the first SIGTERM. The name comes from systemd's `KillMode=`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum KillMode {
-    /// The command and the processes that it started
+    /// The command's process group; when redlock stops the job, all of its processes
     Group,
     /// Only the command
     Mixed,

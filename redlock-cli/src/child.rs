@@ -54,7 +54,15 @@ pub(crate) struct ChildProcess {
     /// The exit status of the command's own process, and the time at which the exit was noticed.
     exit: Option<(ExitStatus, Duration)>,
     /// The termination signals that have been sent to the command, with the most recent last.
-    stop_signals: Vec<Signal>,
+    stop_signals: Vec<StopSignal>,
+}
+
+/// A termination signal that was sent to the command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct StopSignal {
+    signal: Signal,
+    /// Whether the command's own process ignored the signal when it was forwarded.
+    was_ignored: bool,
 }
 
 impl ChildProcess {
@@ -133,12 +141,17 @@ impl ChildProcess {
         let status =
             self.child.wait().await.unwrap_or_else(|_| ExitStatus::from_raw(i32::from(u8::MAX) << 8));
         let (_, exited_at) = *self.exit.get_or_insert((status, now()));
-        let was_sent = |number| self.stop_signals.iter().any(|signal| signal.as_raw() == number);
-        if !killed_by(status).is_none_or(was_sent) {
+        // A job that ignores a signal and then succeeds was not stopped. Ignoring alone does not show that,
+        // because time(1) and system(3) ignore SIGINT while the program that they wait for dies of it.
+        self.stop_signals.retain(|stop| !(stop.was_ignored && status.success()));
+        // After a request to stop, the exit code 128+N is not a crash, and the cleanup must not be cut short.
+        let fatal_signal = if self.stop_signals.is_empty() { killed_by(status) } else { status.signal() };
+        let was_sent = |number| self.stop_signals.iter().any(|stop| stop.signal.as_raw() == number);
+        if !fatal_signal.is_none_or(was_sent) {
             self.tree.scan();
             return status;
         }
-        while let Some(&signal) = self.stop_signals.last() {
+        while let Some(&StopSignal { signal, .. }) = self.stop_signals.last() {
             self.reap();
             self.tree.scan();
             if self.tree.remaining().is_none() {
@@ -171,13 +184,13 @@ impl ChildProcess {
         pids.map(|pid| pid.to_string()).collect()
     }
 
-    /// Records that the job has been asked to end with `signal`, unless the command ignores that signal.
+    /// Records that the job has been asked to end with `signal`.
     pub(crate) fn request_stop(&mut self, signal: Signal) {
         let command = stat(self.pid().as_raw_pid()).filter(|_| self.exit.is_none());
-        if command.is_none_or(|command| command.ignored & signal_bit(signal) == 0) {
-            self.stop_signals.retain(|earlier| *earlier != signal);
-            self.stop_signals.push(signal);
-        }
+        let was_ignored = command.is_some_and(|command| command.ignored & signal_bit(signal) != 0);
+        let stop = StopSignal { signal, was_ignored };
+        self.stop_signals.retain(|earlier| *earlier != stop);
+        self.stop_signals.push(stop);
     }
 
     /// Sends a signal to the command as `--kill-mode` says, or to the rest of the job if the command has
@@ -198,7 +211,7 @@ impl ChildProcess {
 
     /// Asks the job to end with [`ProcessTree::terminate`].
     pub(crate) fn terminate(&mut self) {
-        self.stop_signals.push(Signal::TERM);
+        self.stop_signals.push(StopSignal { signal: Signal::TERM, was_ignored: false });
         self.tree.terminate();
     }
 

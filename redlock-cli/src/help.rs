@@ -76,9 +76,10 @@ daemons are not. On other systems, only the command's process group is stopped. 
 SIGKILL, for example because it belongs to another user, redlock holds the lock until that process exits.
 
 Signals such as SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to the \
-command's process group, or only to the command with --kill-mode mixed. If the command exits after one of \
-the first four, and did not ignore it, its remaining processes get SIGTERM, and the lock is held until they \
-have exited. On Linux, a signal that was ignored when redlock started, as under nohup, stays ignored.";
+command's process group, or only to the command with --kill-mode mixed. If the command exits after \
+SIGHUP, SIGINT, SIGQUIT or SIGTERM, its remaining processes get SIGTERM, and the lock is held until they \
+have exited. On Linux, they keep running if the command ignored the signal and exited with 0, and a \
+signal that was ignored when redlock started, as under nohup, stays ignored.";
 
 const ENVIRONMENT: &str = "\
 redlock sets these environment variables for the command:

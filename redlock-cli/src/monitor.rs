@@ -19,6 +19,7 @@ use redlock_redis_rs::{
 };
 
 use crate::{
+    advice,
     exit::Failure,
     output::{Output, readable},
 };
@@ -135,7 +136,7 @@ impl NodeMonitor {
             if matches!(reply.outcome, NodeOutcome::Failed(_))
                 && let Some(node) = state.nodes.get_mut(reply.node).filter(|node| node.failures == 0)
             {
-                node.no_vote_reason = Some(reply.outcome.to_string());
+                node.no_vote_reason = Some(advice::for_command(&reply.outcome.to_string()));
             }
         }
         if state.minority == MinorityWarning::NoLock {
@@ -178,7 +179,8 @@ impl NodeMonitor {
         let quorum = state.nodes.len() / 2 + 1;
         state.removals += usize::from(matches!(answer, NodeOutcome::Removed));
         let status = &mut state.nodes[node];
-        let (failed, reply_text) = (matches!(answer, NodeOutcome::Failed(_)), answer.to_string());
+        let failed = matches!(answer, NodeOutcome::Failed(_));
+        let reply_text = advice::for_command(&answer.to_string());
         // A successful release does not show that a node has recovered, unless a release was what failed. For
         // example, a server that is out of memory refuses new keys but still deletes them.
         if failed || operation != RELEASE || status.release_failed {
@@ -188,7 +190,7 @@ impl NodeMonitor {
         }
         let name = status.name.clone();
         let is_new = status.printed.get(operation) != Some(&reply_text);
-        status.printed.insert(operation.to_owned(), reply_text);
+        status.printed.insert(operation.to_owned(), reply_text.clone());
         let working = state.nodes.iter().filter(|node| node.failures < FAILURE_THRESHOLD).count();
         let quorum_changed =
             self.reports_quorum.load(Ordering::SeqCst) && (working < quorum) != state.no_quorum;
@@ -198,7 +200,7 @@ impl NodeMonitor {
         drop(state);
 
         if is_new {
-            self.output.verbose(|| format!("{name}: {operation}: {answer} ({})", readable(took)));
+            self.output.verbose(|| format!("{name}: {operation}: {reply_text} ({})", readable(took)));
         }
         if quorum_changed && working < quorum {
             self.output.print(format!("no quorum of servers is available ({})", self.summary()));

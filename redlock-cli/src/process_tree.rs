@@ -129,7 +129,7 @@ impl ProcessTree {
     /// Call this before sending a signal that may end a parent, because its children in other sessions would
     /// look like daemons afterwards.
     pub(crate) fn remember_members(&mut self) {
-        if self.terminated < Terminated::Job {
+        if self.terminated == Terminated::Nothing {
             self.members.extend(&self.found);
         }
     }
@@ -238,7 +238,7 @@ impl ProcessTree {
         if self.terminated >= due {
             return;
         }
-        self.remember_members();
+        self.members.extend(&self.found);
         self.terminated = due;
         let _ = match due {
             Terminated::Command => self.signal(self.first_recipient(), Signal::TERM),
@@ -356,6 +356,16 @@ mod tests {
         tree.assume_terminated();
         assert_eq!(members(&mut tree, &[supervisor, command, process(17, 10, 17, 7)]), [10, 17]);
         assert_eq!(members(&mut tree, &[supervisor, process(12, 2, 12, 6), process(17, 2, 17, 7)]), [12]);
+    }
+
+    #[test]
+    fn daemon_that_the_command_starts_after_sigterm_is_not_remembered_in_mixed_mode() {
+        let mut tree = tree();
+        tree.job.kill_mode = KillMode::Mixed;
+        tree.assume_terminated();
+        let (supervisor, command) = (process(2, 1, 1, 1), process(10, 2, 1, 5));
+        assert_eq!(members(&mut tree, &[supervisor, command, process(17, 10, 17, 7)]), [10, 17]);
+        assert!(members(&mut tree, &[supervisor, process(17, 2, 17, 7)]).is_empty());
     }
 
     #[test]

@@ -16,6 +16,7 @@ use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use crate::{
+    advice,
     arguments::Run,
     exit::{Exit, Failure, OS_ERROR, USAGE},
     monitor, nodes,
@@ -65,7 +66,7 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
         Err(NotAcquired::Failed(error @ Error::Contended(_))) => {
             // A key without an expiry blocks every run, so `--quiet` must not hide it.
             if !arguments.quiet || error.report().is_some_and(|report| report.non_expiring_key().is_some()) {
-                output.print(error);
+                output.print(advice::for_lock_error(&error));
             }
             Ok(Exit::Code(arguments.conflict_exit_code))
         }
@@ -295,7 +296,7 @@ fn report_acquired(lock: &Lock, output: &Output) {
             lock.attempts(),
             readable(lock.took()),
             readable(lock.remaining()),
-            replies.join("; ")
+            advice::for_command(&replies.join("; "))
         )
     });
 }

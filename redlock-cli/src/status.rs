@@ -17,6 +17,7 @@ use redlock_redis_rs::{
 use serde_json::{Value, json};
 
 use crate::{
+    advice,
     arguments::{Status, locks},
     exit::{Failure, NO_QUORUM, REJECTED, SUCCESS, TAKEN, UNDECIDED, WARNED},
     node_report::{Facts, NodeReport, Skew, TrialWrite, Vote},
@@ -279,7 +280,7 @@ fn describe_key_state(state: &Result<&KeyState, &BackendError>) -> String {
             )
         }
         Ok(_) => "free".to_owned(),
-        Err(error) => NodeOutcome::Failed((*error).clone()).to_string(),
+        Err(error) => advice::for_command(&NodeOutcome::Failed((*error).clone()).to_string()),
     }
 }
 

@@ -103,7 +103,10 @@ impl StopReason {
             Self::Crashed(status) => {
                 let signal = signals::name(child::killed_by(status).unwrap_or_default());
                 let ending = match status.code() {
-                    Some(code) => format!("exited with code {code}, which reports a crash by {signal}"),
+                    Some(code) => format!(
+                        "exited with code {code}, which usually means that {signal} killed a program that it \
+                         ran"
+                    ),
                     None => format!("was killed by {signal}"),
                 };
                 format!("the command {ending}: stopping its remaining processes")

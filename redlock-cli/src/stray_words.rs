@@ -85,12 +85,12 @@ fn value_name(option: &Arg) -> &str {
 /// Returns how many of the `following` words continue the duration `value`.
 ///
 /// A word continues a duration if it is the unit for a plain number (`10 min`), or if it adds a smaller part
-/// to a duration that already has a unit (`1h 30m` or `1h 30 min`). Units match in any case.
+/// to a duration that already has a unit (`1h 30m` or `1h 30 min`).
 fn rest_of_duration(value: &str, following: &[&str]) -> usize {
     let is_number = |word: &str| word.parse::<f64>().is_ok();
     let with_unit = |number: &str, unit: &str| {
         let is_pair = is_number(number) && !unit.is_empty() && unit.chars().all(char::is_alphabetic);
-        let unit = unit.to_lowercase();
+        let unit = lowercase_units(unit)?;
         duration(&format!("{number}{unit}")).ok().filter(|_| is_pair && !LIKELY_NAMES.contains(&&*unit))
     };
     let (mut previous, mut count) = match following.first().and_then(|unit| with_unit(value, unit)) {
@@ -101,7 +101,9 @@ fn rest_of_duration(value: &str, following: &[&str]) -> usize {
     loop {
         let (part, words) = match following[count..] {
             [number, unit, ..] if is_number(number) => (with_unit(number, unit), 2),
-            [word, ..] if !is_number(word) => (duration(&word.to_lowercase()).ok(), 1),
+            [word, ..] if !is_number(word) => {
+                (lowercase_units(word).and_then(|word| duration(&word).ok()), 1)
+            }
             _ => return count,
         };
         match part {
@@ -109,6 +111,13 @@ fn rest_of_duration(value: &str, following: &[&str]) -> usize {
             _ => return count,
         }
     }
+}
+
+/// Returns `word` in lower case, or `None` if it has a unit of one or two letters that is not in lower case.
+/// Such a word is probably a lock name (`MS`, `3D`), and `M` could mean minutes or months.
+fn lowercase_units(word: &str) -> Option<String> {
+    let mut units = word.split(|letter: char| !letter.is_alphabetic());
+    units.all(|unit| unit.chars().count() > 2 || unit == unit.to_lowercase()).then(|| word.to_lowercase())
 }
 
 /// Returns how many of the `following` words are further servers after the `--node` value `value`.
@@ -193,7 +202,7 @@ mod tests {
             ("run --node a:1 b:1 c:1 -w 1 h job -- ls", "run --node a:1,b:1,c:1 -w 1h job -- ls"),
             ("status --node a:6379 b:6379 c:6379", "status --node a:6379,b:6379,c:6379"),
             ("run --at-least 10 Minutes job -- ls", "run --at-least 10minutes job -- ls"),
-            ("run --at-most 1h 30MIN 5 S job -- ls", "run --at-most 1h30min5s job -- ls"),
+            ("run --at-most 1h 30MIN 5 Sec job -- ls", "run --at-most 1h30min5sec job -- ls"),
             ("run --node h:7001 h:7101 h:7201 job -- ls", "run --node h:7001,h:7101,h:7201 job -- ls"),
             ("run --node redis://h H:7101 job -- ls", "run --node redis://h,H:7101 job -- ls"),
             (
@@ -236,6 +245,11 @@ mod tests {
             "--wait 600 us eu",
             "--wait 600 US EU",
             "--wait 600 ns db",
+            "--at-least 10 M job",
+            "--at-least 1h 10M job",
+            "--wait 600 MS NY",
+            "--wait 60 D E",
+            "--wait 1w 3D job",
             "--node a.db.test:6379 a.shop.test:443 job",
             "--node a.db.test:6379 b.db.test job",
             "--node 10.0.0.1:6379 10.1.0.1:22 job",

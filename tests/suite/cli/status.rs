@@ -304,3 +304,19 @@ fn library_advice_is_adapted_to_the_command() {
     let ended = CommandLine::new(&servers, "run --no-wait x").script("true").finish();
     assert!(ended.err.contains("use a different name") && !ended.err.contains("prefix"), "{ended:?}");
 }
+
+#[test]
+fn names_and_notes_that_resemble_library_advice_are_printed_unchanged() {
+    let (name, note) = ("a; use a different name or a key prefix", "b; set `max_ttl`, or not");
+    let servers = Server::start_some(1);
+    let line = |arguments| CommandLine::new(&servers, arguments).arguments([name]);
+    let mut holder = line("run").arguments(["--note", note]).script("echo up >up; exec sleep 100").start();
+    holder.wait_for("up");
+    for arguments in ["status --timeout 20s", "status --timeout 20s --json"] {
+        assert!(soon(|| line(arguments).finish().out.contains(note)), "{arguments}");
+        let ended = line(arguments).finish();
+        assert!(ended.out.contains(name), "{ended:?}");
+    }
+    let ended = line("run --no-wait").script("true").finish();
+    assert!(ended.err.contains(name) && ended.err.contains(note), "{ended:?}");
+}

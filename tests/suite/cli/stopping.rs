@@ -112,3 +112,36 @@ fn signal_that_the_command_ignores_does_not_stop_its_background_processes() {
     assert_eq!(process.wait().code, 0, "{}", process.err());
     assert!(is_running(&server.0[0]), "{}", process.err());
 }
+
+/// time(1) behaves like this script: it ignores SIGINT, and exits with the code of the interrupted program.
+#[test]
+fn command_that_ignores_a_signal_and_then_fails_has_its_workers_stopped() {
+    let script = "trap '' INT; sleep 100 & echo $! >other; until [ -e go ]; do sleep 0.1; done; exit 130";
+    let servers = Server::start_some(3);
+    let (mut process, worker) = start(&servers, "--verbose", script);
+    process.signal(Signal::INT);
+    assert!(soon(|| process.err().contains("forwarding SIGINT")), "{}", process.err());
+    fs::write(process.path("go"), "").unwrap();
+    assert_eq!(process.wait().code, 130, "{}", process.err());
+    assert!(!is_running(&worker.0[0]), "{}", process.err());
+}
+
+#[test]
+fn lock_is_held_during_a_cleanup_if_the_command_ignores_sigterm_or_exits_with_137() {
+    let worker = r#"
+sh -c 'trap "until [ -e go ]; do sleep 0.1; done; echo clean; exit" TERM
+    echo $$ >other; while :; do sleep 0.1; done' &
+sh -c 'echo up >child; exec sleep 100' &"#;
+    in_parallel([("''", 143), ("'exit 137'", 137)], |(action, code)| {
+        let script = format!("{worker} trap {action} TERM; echo up >up; wait $!");
+        let servers = Server::start_some(3);
+        let (mut process, _worker) = start(&servers, "", &script);
+        process.wait_for("child");
+        process.wait_for("up");
+        process.signal(Signal::TERM);
+        assert!(soon(|| process.err().contains("holding the lock until")), "{action}: {}", process.err());
+        fs::write(process.path("go"), "").unwrap();
+        let ended = process.wait();
+        assert_eq!((ended.code, ended.out.as_str()), (code, "clean\n"), "{action}: {}", ended.err);
+    });
+}
