@@ -70,6 +70,7 @@ mod servers {
     mod inspecting;
     mod leader;
     mod locking;
+    mod lua;
     mod names;
     mod notes;
     pub(crate) mod ordering;
@@ -148,4 +149,5 @@ mod telemetry {
     mod metrics;
     mod no_expiry;
     mod scrapes;
+    mod versions;
 }

@@ -13,6 +13,15 @@
 //! condition is false. To extend, they use `PEXPIRE` with the key's remaining TTL, because a server that is
 //! out of memory still allows that command.
 //!
+//! # Numbers
+//!
+//! Redis and Valkey run Lua 5.1, whereas Dragonfly and Garnet run Lua 5.4. Servers also differ in how they
+//! turn a Lua number into text: Redis 7.2.0 to 7.2.4 pass 10^8 to a command as `1e+8`, and Lua 5.4 appends
+//! `.0` to a floating-point number. The scripts therefore follow two rules, which a test checks:
+//!
+//! * Convert a string with `tonumber` before comparing it or passing it to `math.max` or `math.min`.
+//! * Pass only strings to commands. Use the original argument, or format the number with `%.0f`.
+//!
 //! # How shared locks are stored
 //!
 //! While readers hold a resource, its lock key exists, so even a client that does not support shared locks
@@ -32,6 +41,7 @@
 //! * `now` is the current time, and `last` is `END`.
 //! * `alone` is the single reader's lock token, or an empty string if the readers are in the reader set.
 //! * `ends` is the time at which the calling reader's lock expires.
+//! * `digits` formats a number for a command or a stored value.
 
 /// A Lua script, together with the hash that identifies it in `EVALSHA`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,13 +106,14 @@ return prefix and prefix .. string.sub(holder, 1, 8) or 0",
 /// A key whose remaining TTL is already longer keeps its expiry, because a delayed request must not undo a
 /// newer extension.
 pub(super) const EXTEND: Script = Script {
-    hash: "6fca350a2f14d476cc6ce3b8746064c258cdd739",
+    hash: "b0be57deac615e58af9943f74b051e4cad7167e8",
     text: "\
 for _, key in ipairs(KEYS) do
   if redis.call('GET', key) ~= ARGV[1] then return 0 end
 end
 for _, key in ipairs(KEYS) do
-  redis.call('PEXPIRE', key, math.max(redis.call('PTTL', key), ARGV[2]))
+  local left = redis.call('PTTL', key)
+  redis.call('PEXPIRE', key, left > tonumber(ARGV[2]) and string.format('%.0f', left) or ARGV[2])
 end
 return 1",
 };
@@ -110,11 +121,12 @@ return 1",
 /// The variant of [`EXTEND`] for a single resource, with the same KEYS, ARGV and reply. The general script
 /// costs 4% more CPU time.
 pub(super) const EXTEND_ONE: Script = Script {
-    hash: "ada9175b720b8fc6a4cb8bd835ea7f7f30b1435c",
+    hash: "31946b68f18c8acacee04a8c0a87dce2a1d15f84",
     text: "\
 local key, token, ttl = KEYS[1], ARGV[1], ARGV[2]
 if redis.call('GET', key) ~= token then return 0 end
-return redis.call('PEXPIRE', key, math.max(redis.call('PTTL', key), ttl))",
+local left = redis.call('PTTL', key)
+return redis.call('PEXPIRE', key, left > tonumber(ttl) and string.format('%.0f', left) or ttl)",
 };
 
 /// Shortens an exclusive lock, so that each key that holds the lock token expires within the TTL.
@@ -209,26 +221,28 @@ return 1",
 /// The Lua variables are:
 ///
 /// * `n` is the number of resources, and `seen` is the set of keys read so far.
-/// * `highest` is the highest stored counter, or 0 if no counter exists.
+/// * `highest` is the highest stored counter, or 0 if no counter exists. `highest_key` is its key.
 /// * `free` is true if at least one lock key does not exist.
 /// * `held` is the start of the value of a lock key that another client holds.
 /// * `lives` is the counters' TTL, and is false or nil if they never expire.
 pub(super) const ACQUIRE_FENCED: Script = Script {
-    hash: "e391bd71316aa3aef77eabb1820df87eeb717714",
+    hash: "65747b269bd48358be12c181ed93b323a0028687",
     text: "\
-local n, highest, free, seen, held = #KEYS / 2, 0, false, {}, nil
+local n, highest, highest_key, free, seen, held = #KEYS / 2, 0, KEYS[#KEYS], false, {}, nil
 local lives = ARGV[4] ~= '0' and ARGV[4]
 for i, key in ipairs(KEYS) do
   local value = redis.call('GET', key)
-  if seen[key] then return redis.error_reply('FENCE ' .. key .. ' is a counter, too') end
+  if seen[key] then
+    return redis.error_reply('FENCE ' .. key .. ' is both a lock name and the fencing counter of another name in this call; use a different name')
+  end
   seen[key] = true
   if not value then free = free or i <= n
   elseif i <= n then
     if value ~= ARGV[1] and (not held or held == '(shared)') then held = string.sub(value, 1, 8) end
   elseif held then break
   elseif not string.match(value, '^[1-9]%d*$') or #value > 16 or tonumber(value) > 9007199254740991 then
-    return redis.error_reply('FENCE no counter is stored at ' .. key)
-  else highest = math.max(highest, tonumber(value)) end
+    return redis.error_reply('FENCE ' .. key .. ' holds data that is not a fencing counter; use a different name or a key prefix')
+  elseif tonumber(value) > highest then highest, highest_key = tonumber(value), key end
 end
 if held or not free and highest > 0 then
   redis.call('SET', KEYS[1], ARGV[1], redis.call('GET', KEYS[1]) and 'NX' or 'XX', 'PX', ARGV[2]) -- Fails on a replica.
@@ -236,7 +250,9 @@ if held or not free and highest > 0 then
 end
 local now = redis.call('TIME')
 local counter = math.max(highest + 1, math.min(tonumber(ARGV[3]), now[1] * 1000000 + now[2] + 1000000))
-if counter > 9007199254740991 then return redis.error_reply('FENCE no number is left') end
+if counter > 9007199254740991 then
+  return redis.error_reply('FENCE the counter ' .. highest_key .. ' has reached its maximum of 2^53 - 1; use a different name')
+end
 local digits = string.format('%.0f', counter)
 for i = n + 1, 2 * n do
   if lives then redis.call('SET', KEYS[i], digits, 'PX', lives) else redis.call('SET', KEYS[i], digits) end
@@ -251,7 +267,7 @@ return counter",
 /// `holder` is the lock key's current value, `stored` is the counter's current value as a string, and
 /// `prefix` is the optional [`HELD_BY_PREFIX`].
 pub(super) const ACQUIRE_FENCED_ONE: Script = Script {
-    hash: "3760262d1f598cb4a019c27913a793e70dfe9717",
+    hash: "40e7ad8248613a097ff5b3a62374a8980928071d",
     text: "\
 local key, counter_key = KEYS[1], KEYS[2]
 local token, ttl, proposal, counter_ttl, prefix = ARGV[1], ARGV[2], ARGV[3], ARGV[4], ARGV[5]
@@ -264,13 +280,15 @@ local counter = 0
 if stored then
   counter = tonumber(stored)
   if not string.match(stored, '^[1-9]%d*$') or #stored > 16 or counter > 9007199254740991 then
-    return redis.error_reply('FENCE no counter is stored at ' .. counter_key)
+    return redis.error_reply('FENCE ' .. counter_key .. ' holds data that is not a fencing counter; use a different name or a key prefix')
   end
   if holder then return counter end
 end
 local now = redis.call('TIME')
 counter = math.max(counter + 1, math.min(tonumber(proposal), now[1] * 1000000 + now[2] + 1000000))
-if counter > 9007199254740991 then return redis.error_reply('FENCE no number is left') end
+if counter > 9007199254740991 then
+  return redis.error_reply('FENCE the counter ' .. counter_key .. ' has reached its maximum of 2^53 - 1; use a different name')
+end
 local digits = string.format('%.0f', counter)
 if counter_ttl and counter_ttl ~= '0' then redis.call('SET', counter_key, digits, 'PX', counter_ttl)
 else redis.call('SET', counter_key, digits) end
@@ -294,7 +312,7 @@ return counter",
 /// `n` is the number of resources, `fence` is the fencing token, and `counters` holds the old counter values.
 /// `lives` is a key's TTL, for which `PTTL` returns -2 if the key is missing and -1 if it never expires.
 pub(super) const RAISE: Script = Script {
-    hash: "41780a94f157e1308f86c4023a130874d3585d71",
+    hash: "836dfdd0991fe105a4fa95e571518cb09eed4a1a",
     text: "\
 local n, fence, ttl, counters = #KEYS / 2, tonumber(ARGV[2]), tonumber(ARGV[3]), {}
 for i = 1, n do
@@ -304,12 +322,12 @@ local highest = fence
 for i = n + 1, 2 * n do
   local value = redis.call('GET', KEYS[i]) or '1'
   if not string.match(value, '^[1-9]%d*$') or #value > 16 or tonumber(value) > 9007199254740991 then
-    return redis.error_reply('FENCE no counter is stored at ' .. KEYS[i])
+    return redis.error_reply('FENCE ' .. KEYS[i] .. ' holds data that is not a fencing counter; use a different name or a key prefix')
   end
   counters[i] = tonumber(value)
   highest = math.max(highest, counters[i])
 end
-if fence > 9007199254740991 then return redis.error_reply('FENCE the fencing token is too high') end
+if fence > 9007199254740991 then return redis.error_reply('FENCE the fencing token exceeds 2^53 - 1') end
 for i = n + 1, 2 * n do
   local key, lives = KEYS[i], redis.call('PTTL', KEYS[i])
   if counters[i] >= fence and lives ~= -2 and (ARGV[4] or lives == -1) then
@@ -321,7 +339,7 @@ for i = n + 1, 2 * n do
 end
 for i = 1, n do
   local lives = math.max(redis.call('PTTL', KEYS[i]), ttl)
-  if lives > 0 then redis.call('PEXPIRE', KEYS[i], lives) end
+  if lives > 0 then redis.call('PEXPIRE', KEYS[i], string.format('%.0f', lives)) end
 end
 return highest",
 };
@@ -331,7 +349,7 @@ return highest",
 ///
 /// `fence` is the fencing token, and `stored` is the counter's current value as a string.
 pub(super) const RAISE_ONE: Script = Script {
-    hash: "8a639d512335baf821124f979f846ec8235d2b33",
+    hash: "26935dca5d61c08118d25a39035689da85977cd2",
     text: "\
 local key, counter_key = KEYS[1], KEYS[2]
 local token, fence, ttl, counter_ttl = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3]), ARGV[4]
@@ -339,9 +357,9 @@ if redis.call('GET', key) ~= token then return 0 end
 local stored = redis.call('GET', counter_key)
 local counter = tonumber(stored or '0')
 if stored and (not string.match(stored, '^[1-9]%d*$') or #stored > 16 or counter > 9007199254740991) then
-  return redis.error_reply('FENCE no counter is stored at ' .. counter_key)
+  return redis.error_reply('FENCE ' .. counter_key .. ' holds data that is not a fencing counter; use a different name or a key prefix')
 end
-if fence > 9007199254740991 then return redis.error_reply('FENCE the fencing token is too high') end
+if fence > 9007199254740991 then return redis.error_reply('FENCE the fencing token exceeds 2^53 - 1') end
 if counter >= fence and (counter_ttl or redis.call('PTTL', counter_key) == -1) then
   if counter_ttl then redis.call('PEXPIRE', counter_key, counter_ttl) end
 else
@@ -351,7 +369,7 @@ else
   else redis.call('SET', counter_key, digits) end
 end
 ttl = math.max(redis.call('PTTL', key), ttl)
-if ttl > 0 then redis.call('PEXPIRE', key, ttl) end
+if ttl > 0 then redis.call('PEXPIRE', key, string.format('%.0f', ttl)) end
 return counter",
 };
 
@@ -372,13 +390,14 @@ return counter",
 /// true if the reader restores its keys, and `to_join` holds the state of each resource that the caller does
 /// not hold yet.
 pub(super) const ACQUIRE_SHARED: Script = Script {
-    hash: "f1b005a3d59919cfb0aba09dc90fd0419a2affb3",
+    hash: "d0e1427afcaf596dde1f5214f95ecaafeae4405d",
     text: "\
 if #KEYS == 3 and not redis.call('GET', KEYS[1]) and redis.call('PTTL', KEYS[3]) <= 0 then
   redis.call('SET', KEYS[1], '(shared)' .. ARGV[2] .. ',' .. ARGV[1], 'PX', ARGV[2])
   return 1
 end
 redis.call('SET', KEYS[1], ARGV[1], redis.call('GET', KEYS[1]) and 'NX' or 'XX', 'PX', ARGV[2]) -- Fails on a replica.
+local function digits(number) return string.format('%.0f', number) end
 local n, token, ttl, to_join = #KEYS / 3, ARGV[1], tonumber(ARGV[2]), {}
 local again = ARGV[3] == 'again'
 local prefix = not again and ARGV[3]
@@ -399,17 +418,17 @@ end
 for i, found in pairs(to_join) do
   local key, readers, now, last, alone = KEYS[i], KEYS[n + i], found[1], found[2], found[3]
   local ends = now + ttl
-  if not alone then redis.call('SET', key, '(shared)' .. ends .. ',' .. token, 'PX', ttl)
+  if not alone then redis.call('SET', key, '(shared)' .. digits(ends) .. ',' .. token, 'PX', ARGV[2])
   else
-    if alone == '' then redis.call('ZREMRANGEBYSCORE', readers, 0, now)
+    if alone == '' then redis.call('ZREMRANGEBYSCORE', readers, '0', digits(now))
     else
-      redis.call('ZREMRANGEBYRANK', readers, 0, -1)
-      redis.call('ZADD', readers, last, alone)
+      redis.call('ZREMRANGEBYRANK', readers, '0', '-1')
+      redis.call('ZADD', readers, digits(last), alone)
     end
-    redis.call('ZADD', readers, ends, token)
+    redis.call('ZADD', readers, digits(ends), token)
     last = math.max(last, ends)
-    redis.call('SET', key, '(shared)' .. last, 'PX', last - now)
-    redis.call('PEXPIRE', readers, last - now)
+    redis.call('SET', key, '(shared)' .. digits(last), 'PX', digits(last - now))
+    redis.call('PEXPIRE', readers, digits(last - now))
   end
 end
 return 1",
@@ -429,8 +448,9 @@ return 1",
 /// The module documentation describes the stored values and the common Lua variables. In addition,
 /// `to_extend` holds each resource's state and the reader's new expiry time.
 pub(super) const EXTEND_SHARED: Script = Script {
-    hash: "01d9478e6a47e4fb760d4bc402c8f0fe7115ed84",
+    hash: "7fc02b444c9b4c878d451edd9e07b757ae8aeac6",
     text: "\
+local function digits(number) return string.format('%.0f', number) end
 local n, token, old_token, to_extend = #KEYS / 2, ARGV[1], ARGV[3], {}
 for i = 1, n do
   local readers = KEYS[n + i]
@@ -447,14 +467,14 @@ for i = 1, n do
 end
 for i, found in ipairs(to_extend) do
   local key, readers, now, last, alone, ends = KEYS[i], KEYS[n + i], found[1], found[2], found[3], found[4]
-  redis.call('PEXPIRE', key, last - now)
-  if alone ~= '' then redis.call('SET', key, '(shared)' .. ends .. ',' .. token, 'PX', ends - now)
+  redis.call('PEXPIRE', key, digits(last - now))
+  if alone ~= '' then redis.call('SET', key, '(shared)' .. digits(ends) .. ',' .. token, 'PX', digits(ends - now))
   else
     if old_token then redis.call('ZREM', readers, old_token) end
-    redis.call('ZADD', readers, ends, token)
+    redis.call('ZADD', readers, digits(ends), token)
     if ends > last then
-      redis.call('SET', key, '(shared)' .. ends, 'PX', ends - now)
-      redis.call('PEXPIRE', readers, ends - now)
+      redis.call('SET', key, '(shared)' .. digits(ends), 'PX', digits(ends - now))
+      redis.call('PEXPIRE', readers, digits(ends - now))
     end
   end
 end
@@ -470,8 +490,9 @@ return 1",
 ///
 /// The module documentation describes the stored values and the Lua variables.
 pub(super) const SHORTEN_SHARED: Script = Script {
-    hash: "ea568db252d9b00d07a932f695da74ad6f43ed90",
+    hash: "d60f118313f788cf6247f8dd367030cdf2809137",
     text: "\
+local function digits(number) return string.format('%.0f', number) end
 local n, token, reply = #KEYS / 2, ARGV[1], 1
 for i = 1, n do
   local key, readers = KEYS[i], KEYS[n + i]
@@ -481,13 +502,13 @@ for i = 1, n do
   if now >= ends then reply = 0
   elseif now + ARGV[2] < ends then
     ends = now + ARGV[2]
-    redis.call('PEXPIRE', key, last - now) -- After this first write, a server that is out of memory allows the others.
-    if alone == token then redis.call('SET', key, '(shared)' .. ends .. ',' .. token, 'PX', ARGV[2])
+    redis.call('PEXPIRE', key, digits(last - now)) -- After this first write, a server that is out of memory allows the others.
+    if alone == token then redis.call('SET', key, '(shared)' .. digits(ends) .. ',' .. token, 'PX', ARGV[2])
     else
-      redis.call('ZADD', readers, ends, token)
-      last = tonumber(redis.call('ZREVRANGE', readers, 0, 0, 'WITHSCORES')[2])
-      redis.call('SET', key, '(shared)' .. last, 'PX', last - now)
-      redis.call('PEXPIRE', readers, last - now)
+      redis.call('ZADD', readers, digits(ends), token)
+      last = tonumber(redis.call('ZREVRANGE', readers, '0', '0', 'WITHSCORES')[2])
+      redis.call('SET', key, '(shared)' .. digits(last), 'PX', digits(last - now))
+      redis.call('PEXPIRE', readers, digits(last - now))
     end
   end
 end
@@ -508,11 +529,12 @@ return reply",
 /// same effect as the general code below it. The module documentation describes the stored values and the
 /// other Lua variables.
 pub(super) const RELEASE_SHARED: Script = Script {
-    hash: "5e235ca9abb3e25ecb337e8bc262aa594520cf23",
+    hash: "20337de94cb8a0554fc6eded132a2772af132de1",
     text: "\
 if #KEYS == 2 and string.match(tostring(redis.pcall('GET', KEYS[1])), '^%(shared%)%d+,(.*)') == ARGV[1] then
   return redis.call('DEL', KEYS[1])
 end
+local function digits(number) return string.format('%.0f', number) end
 local n, token, reply = #KEYS / 2, ARGV[1], 1
 for i = 1, n do
   local key, readers = KEYS[i], KEYS[n + i]
@@ -526,11 +548,11 @@ for i = 1, n do
     if now >= tonumber(ends) then reply = 0 end
     redis.call('ZREM', readers, token)
     if tonumber(ends) == tonumber(last) then
-      local new_last = tonumber(redis.call('ZREVRANGE', readers, 0, 0, 'WITHSCORES')[2] or 0)
+      local new_last = tonumber(redis.call('ZREVRANGE', readers, '0', '0', 'WITHSCORES')[2] or 0)
       if now >= new_last then redis.call('DEL', key, readers)
       else
-        redis.call('SET', key, '(shared)' .. new_last, 'PX', new_last - now)
-        redis.call('PEXPIRE', readers, new_last - now)
+        redis.call('SET', key, '(shared)' .. digits(new_last), 'PX', digits(new_last - now))
+        redis.call('PEXPIRE', readers, digits(new_last - now))
       end
     end
   end
@@ -626,7 +648,7 @@ return reply",
 /// no note for a lock key that never expires. To remove a note, the script checks only `mark` and not the
 /// lock key, because the lock may already have been released.
 pub(super) const ANNOTATE: Script = Script {
-    hash: "152cc536e44483148ba4d078bbadf894a4cd170d",
+    hash: "6f930fe65dcbfb80c8b7c8e4f3a0cb00c21f2a7d",
     text: "\
 local n, mark = #KEYS / 2, 'note ' .. ARGV[2] .. ' '
 for i = 1, n do
@@ -638,7 +660,7 @@ for i = 1, n do
     local value = redis.call('GET', KEYS[i]) or ''
     local is_held = value == ARGV[1] or ARGV[1] == '(shared)' and string.sub(value, 1, 8) == ARGV[1]
     local ttl = is_held and redis.call('PTTL', KEYS[i]) or 0
-    if ttl > 0 then redis.call('SET', KEYS[n + i], mark .. ARGV[3], 'PX', ttl) end
+    if ttl > 0 then redis.call('SET', KEYS[n + i], mark .. ARGV[3], 'PX', string.format('%.0f', ttl)) end
   end
 end
 return 1",

@@ -264,7 +264,7 @@ async fn invalid_counter_value_is_rejected_and_nothing_is_written() {
         for value in garbage {
             server.command::<()>(&["FLUSHALL"]);
             server.command::<()>(&["SET", "{x}:fence", value]);
-            let message = "FENCE no counter is stored at {x}:fence";
+            let message = "FENCE {x}:fence holds data that is not a fencing counter";
             assert_rejected(a.acquire("x", 5).await, message);
             assert_rejected(a.acquire(["y", "x"], 5).await, message);
             assert_eq!(server.command::<u64>(&["DBSIZE"]), 1, "{value:?}");
@@ -306,7 +306,7 @@ async fn resource_named_like_a_counter_cannot_corrupt_fencing_tokens() {
     let server = Server::start();
     let [a, b] = ['1', 'b'].map(|digit| Client::of(&server, digit));
     assert_eq!(a.acquire("{x}:fence", 5).await.unwrap(), 5);
-    assert_rejected(b.acquire("x", 5).await, "FENCE no counter is stored at {x}:fence");
+    assert_rejected(b.acquire("x", 5).await, "FENCE {x}:fence holds data that is not a fencing counter");
     assert_eq!(a.release("{x}:fence").await, ReleaseReply::Removed);
     assert_eq!(b.acquire("x", 5).await.unwrap(), 5);
     assert_eq!(a.acquire("{x}:fence", 7).await.unwrap(), 0, "the counter of x occupies this key");
@@ -316,7 +316,10 @@ async fn resource_named_like_a_counter_cannot_corrupt_fencing_tokens() {
 
     server.command::<()>(&["FLUSHALL"]);
     for names in [["x", "{x}:fence"], ["{x}:fence", "x"]] {
-        assert_rejected(a.acquire(names, 5).await, "FENCE {x}:fence is a counter, too");
+        assert_rejected(
+            a.acquire(names, 5).await,
+            "FENCE {x}:fence is both a lock name and the fencing counter",
+        );
         assert_eq!(server.command::<u64>(&["DBSIZE"]), 0);
     }
 }
@@ -333,11 +336,12 @@ async fn counters_are_exact_up_to_the_maximum_and_never_exceed_it() {
             assert_eq!(server.get("{x}:fence"), Some(number.to_string()));
             assert_eq!(a.raise(names, number + 1).await.unwrap(), number + 1);
             assert_eq!(server.get("{x}:fence"), Some((number + 1).to_string()));
-            assert_rejected(a.raise(names, MAX_FENCE + 1).await, "FENCE the fencing token is too high");
+            assert_rejected(a.raise(names, MAX_FENCE + 1).await, "FENCE the fencing token exceeds 2^53 - 1");
             a.release(names).await;
         }
-        assert_rejected(b.acquire(names, 0).await, "FENCE no number is left");
-        assert_rejected(b.acquire(names, u64::MAX).await, "FENCE no number is left");
+        let message = "FENCE the counter {x}:fence has reached its maximum of 2^53 - 1";
+        assert_rejected(b.acquire(names, 0).await, message);
+        assert_rejected(b.acquire(names, u64::MAX).await, message);
         assert_eq!(server.get("{x}:fence"), Some(MAX_FENCE.to_string()));
         assert_eq!(server.get("x"), None);
     }
