@@ -316,6 +316,40 @@ async fn node_fails_over_from_a_hung_primary_while_other_primaries_reply() {
     recovers_from_a_hung_primary(open, true).await;
 }
 
+/// Opens a Cluster whose servers report no host in `CLUSTER SLOTS`, as they do behind a load balancer.
+fn open_with_unknown_endpoints(cluster: &Cluster) -> RedisBackend {
+    for server in &cluster.servers {
+        server.command::<()>(&["CONFIG", "SET", "cluster-preferred-endpoint-type", "unknown-endpoint"]);
+    }
+    open(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_fails_over_from_a_hung_primary_with_unknown_endpoints() {
+    recovers_from_a_hung_primary(open_with_unknown_endpoints, true).await;
+}
+
+/// A reload of the slot map would delay the requests to all primaries until the hung primary has timed out.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_primary_with_unknown_endpoints_does_not_block_other_primaries() {
+    let cluster = Cluster::start(3, &["--cluster-require-full-coverage", "no"]);
+    let (healthy, hung) = (key_on(&cluster, 0), key_on(&cluster, 1));
+    let node = open_with_unknown_endpoints(&cluster);
+    assert_eq!(acquire(&node, &*hung, SOON).await.unwrap(), AcquireReply::Granted);
+    let witness = &cluster.servers[0];
+    witness.command::<()>(&["CONFIG", "RESETSTAT"]);
+    cluster.servers[1].pause();
+    // Each check for a failover begins with `CLUSTER SLOTS`, and only after the previous check has ended.
+    let start = Instant::now();
+    while witness.calls("cluster|slots") < 2 {
+        assert!(start.elapsed() < 6 * SOON, "the node does not check for a failover");
+        acquire(&node, &*hung, SOON).await.unwrap_err();
+        assert_eq!(acquire(&node, &*healthy, QUICK).await.unwrap(), AcquireReply::Granted);
+    }
+    let errors: String = witness.command(&["INFO", "errorstats"]);
+    assert!(!errors.contains("MOVED"), "the node provoked a reload of the slot map: {errors}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn longer_connect_timeout_does_not_remove_the_response_timeout() {
     let (cluster, proxies) = Cluster::start_behind_proxies(1, &["--cluster-announce-ip", "127.0.0.1"]);
