@@ -111,6 +111,9 @@ where
     /// `set_pipeline_buffer_size(65_536)` in its `AsyncConnectionConfig`. The default buffer holds only 50
     /// requests, and once it is full, a later request can overtake an earlier one.
     ///
+    /// A `ClusterConnection` also needs a response timeout. Without one, redis-rs keeps every request to a
+    /// hung master, even after the lock call has given up, so memory grows by about 3 kB for each request.
+    ///
     /// If the connection does send a command twice, a repeated acquire finds its own lock token in the key
     /// and still succeeds, and the repeated command does not prolong that key's TTL. However, an acquire that
     /// is repeated after its release creates the key again, which blocks other clients until the TTL expires.
