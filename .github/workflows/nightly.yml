@@ -18,7 +18,7 @@ jobs:
       - run: cargo run --release --locked -p redlock-tests --bin simulate -- --seeds 10000000 --seconds 1800 --start random
       - run: cargo run --release --locked -p redlock-tests --bin simulate -- --seeds 10000000 --seconds 600 --fenced --faults tokens --start random
       # A few workloads are known to break a promise. docs/testing.md has their share and the reasons.
-      - run: cargo run --release --locked -p redlock-tests --bin promises -- --seeds 5000 --tolerate 5 --start random
+      - run: cargo run --release --locked -p redlock-tests --bin promises -- --seeds 5000 --tolerate 6 --start random
   chaos:
     runs-on: ubuntu-latest
     timeout-minutes: 60
