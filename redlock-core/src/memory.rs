@@ -9,8 +9,10 @@ use std::{collections::BTreeMap, fmt, num::NonZeroU64, pin::pin, sync::Arc, time
 use async_trait::async_trait;
 use futures_util::future::{Either, select};
 
-use self::server::{
-    Command, CounterUpdate, Failure, Outcome, Server, Verb, WatchHandle, connection_error, counter_ttl,
+use self::{
+    command::{Command, CounterUpdate, Outcome, Verb, WatchHandle, connection_error, counter_ttl},
+    server::Server,
+    state::Failure,
 };
 use crate::{
     backend::{
@@ -26,10 +28,13 @@ use crate::{
     token::SHARED_MARKER,
 };
 
+mod command;
+mod execute;
 mod keys;
 mod readers;
 mod register;
 mod server;
+mod state;
 
 pub use self::register::{FencedRegister, StaleFence};
 

@@ -1,17 +1,15 @@
 //! Shared (read-write) locks on the in-memory server.
 //!
 //! The server records each reader's lock token and expiry time separately from the key. The key itself holds
-//! the marker `SHARED` until its last reader expires, so writers see it as held. A waiting writer can place a
+//! `SHARED_MARKER` until its last reader expires, so writers see it as held. A waiting writer can place a
 //! hold-back on the key, which blocks new readers so that the writer does not starve.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use super::{
+    command::{Outcome, Verb},
     keys::Key,
-    server::{Outcome, ServerState},
+    state::ServerState,
 };
 use crate::{
     backend::inspect::HolderPrefix,
@@ -30,8 +28,20 @@ pub(super) enum ReaderOp<'a> {
     Release,
 }
 
-/// Maps each key that has readers to those readers' lock tokens and expiry times.
-pub(super) type Readers = BTreeMap<String, BTreeMap<String, Instant>>;
+impl Verb {
+    /// Returns the reader's lock token and the equivalent operation on a shared lock, or `None` if this verb
+    /// has no separate form for readers.
+    pub(super) fn as_reader_op(&self) -> Option<(&Token, ReaderOp<'_>)> {
+        match self {
+            Self::Acquire(ttl, token, None) => Some((token, ReaderOp::Acquire(*ttl))),
+            Self::Extend(ttl, token) => Some((token, ReaderOp::Extend(*ttl))),
+            Self::Shorten(ttl, token) => Some((token, ReaderOp::Shorten(*ttl))),
+            Self::Replace(ttl, old, new) => Some((new, ReaderOp::Replace(*ttl, old))),
+            Self::Release(token) => Some((token, ReaderOp::Release)),
+            _ => None,
+        }
+    }
+}
 
 impl ServerState {
     /// Applies `op` to all of the keys for the reader that `token` identifies.
@@ -134,7 +144,7 @@ impl ServerState {
         }
     }
 
-    /// Removes a key's expired readers, or all of its readers if the key no longer holds the `SHARED` marker.
+    /// Removes a key's expired readers, or all of its readers if the key no longer holds `SHARED_MARKER`.
     ///
     /// Returns `true` if no writer holds the key, which means that the key is either free or shared.
     pub(super) fn prune_readers(&mut self, name: &str, now: Instant) -> bool {
