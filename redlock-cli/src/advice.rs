@@ -28,6 +28,7 @@ pub(crate) fn for_command(text: &str) -> String {
 /// Phrases of the library's messages, each with the text that the command prints instead.
 const REPLACEMENTS: &[(&str, &str)] = &[
     ("; set `max_ttl`, or", "; use --max-ttl, or"),
+    ("set by `max_ttl`, which also limits `min_hold`", "set by --max-ttl"),
     ("; to let the server vote anyway, build the manager with `unknown_uptime_votes()`", ""),
     ("; use a different name or a key prefix", "; use a different name"),
     (", or connect with `open_sentinel` or `redis-sentinel://`", ""),
@@ -48,12 +49,15 @@ mod tests {
     use super::*;
 
     /// Fragments of the messages that mention the Rust API, but that the command cannot cause.
-    const NEVER_PRINTED: [&str; 8] = [
+    const NEVER_PRINTED: [&str; 10] = [
         // The command runs on tokio, makes one lock request, and sets no limit on attempts.
         "#[tokio::main]",
         "needs an async runtime",
         "another call of this `Redlock`",
         "max_attempts must be",
+        // The command itself refuses --shared with --any or --permits.
+        "shared() cannot be combined",
+        "lock_any or a semaphore",
         // The command does not call `using`, open a Cluster or use in-memory servers.
         "`UsingFuture`",
         "redis_cluster: ",

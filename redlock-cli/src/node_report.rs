@@ -280,9 +280,9 @@ mod tests {
         assert_eq!(vote(&hidden, Some(MAX_TTL)), Vote::Rejected("rejected: no".to_owned()));
         assert_eq!(vote(&hidden, None), Vote::Votes);
         let down = facts_with(|facts, _| facts.answered = Err(error(Indeterminate)));
-        assert_eq!(vote(&down, None), Vote::Fails("indeterminate: no".to_owned()));
+        assert_eq!(vote(&down, None), Vote::Fails("no usable reply: no".to_owned()));
         let full = facts_with(|facts, _| facts.writes = Err(error(Transient)));
-        assert_eq!(vote(&full, Some(MAX_TTL)), Vote::Fails("transient: no".to_owned()));
+        assert_eq!(vote(&full, Some(MAX_TTL)), Vote::Fails("temporary error: no".to_owned()));
         let same = facts_with(|facts, _| facts.same_as = Some("b".to_owned()));
         assert_eq!(vote(&same, Some(MAX_TTL)), Vote::Rejected("rejected: the same server as b".to_owned()));
     }

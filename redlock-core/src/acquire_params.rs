@@ -50,7 +50,7 @@ impl Options {
         }
         if self.shared {
             if self.any {
-                return Err(InvalidRequest::NotShareable { option: "for one of several names" });
+                return Err(InvalidRequest::NotShareable { option: "lock_any or a semaphore" });
             }
             // If the whole lock manager is fenced, `fenced` is only inherited. That is not an error, and the
             // shared lock gets no fencing token.
@@ -76,6 +76,8 @@ pub(crate) struct AcquireParams {
     pub(crate) key_ttl: Ttl,
     pub(crate) hold: HoldLimits,
     pub(crate) fenced: bool,
+    /// Whether the call acquires any one of its names instead of all of them.
+    pub(crate) any: bool,
     pub(crate) shared: bool,
     pub(crate) note: Option<Note>,
     pub(crate) retry: RetryPolicy,
@@ -99,6 +101,7 @@ impl AcquireParams {
             key_ttl,
             hold: options.hold,
             fenced: options.fenced && !options.shared,
+            any: options.any,
             shared: options.shared,
             note: options.note.clone(),
             retry: options.retry.resolve(&nodes.settings().retry),

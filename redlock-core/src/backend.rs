@@ -733,7 +733,7 @@ impl BackendError {
     /// let error = BackendError::new(BackendErrorKind::Transient, "the server is loading its data");
     /// assert_eq!(error.kind(), BackendErrorKind::Transient);
     /// assert_eq!(error.message(), "the server is loading its data");
-    /// assert_eq!(error.to_string(), "transient: the server is loading its data");
+    /// assert_eq!(error.to_string(), "temporary error: the server is loading its data");
     /// ```
     pub fn new(kind: BackendErrorKind, message: impl Into<String>) -> Self {
         Self {
@@ -888,7 +888,13 @@ impl BackendError {
 
 impl fmt::Display for BackendError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.kind, self.cause.message)
+        // The kind's own name appears in telemetry, but would mean little to the reader of a message.
+        let kind = match self.kind {
+            BackendErrorKind::Indeterminate => "no usable reply",
+            BackendErrorKind::Transient => "temporary error",
+            BackendErrorKind::Rejected => "rejected",
+        };
+        write!(f, "{kind}: {}", self.cause.message)
     }
 }
 
@@ -952,7 +958,7 @@ mod tests {
         let cause = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         let error = BackendError::new(BackendErrorKind::Transient, "cannot write").with_source(cause);
         assert_eq!(error.message(), "cannot write");
-        assert_eq!(error.to_string(), "transient: cannot write");
+        assert_eq!(error.to_string(), "temporary error: cannot write");
         assert_eq!(error.source().map(ToString::to_string).as_deref(), Some("broken pipe"));
     }
 
@@ -972,6 +978,6 @@ mod tests {
     #[test]
     fn timeout_error_shows_whole_milliseconds() {
         let error = BackendError::timed_out(Duration::from_nanos(49_829_658));
-        assert_eq!(error.to_string(), "indeterminate: no answer within 49 ms");
+        assert_eq!(error.to_string(), "no usable reply: no answer within 49 ms");
     }
 }

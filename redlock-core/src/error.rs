@@ -12,6 +12,7 @@ use crate::{
     formatting::Excerpt,
     resources::Resources,
     rules::quorum::{FailureReason, quorum},
+    token::SHARED_MARKER,
     validation_error::InvalidRequest,
 };
 
@@ -20,7 +21,7 @@ pub(crate) mod reply;
 /// The reason why a call could not acquire, extend or release a lock.
 ///
 /// Each variant calls for a different response. Every variant except [`InvalidRequest`](Self::InvalidRequest)
-/// contains a [`RoundReport`] with the servers' replies.
+/// contains a [`RoundReport`], which lists the servers' replies if the call sent a request.
 ///
 /// # Examples
 ///
@@ -215,6 +216,8 @@ pub(crate) struct Refusal {
     pub(crate) held_key: Option<String>,
     /// A key that has no expiry. No client can acquire the lock while that key exists.
     pub(crate) non_expiring_key: Option<String>,
+    /// Whether any one of the names would have been enough, so that the refusal applies to all of them.
+    pub(crate) is_for_any_name: bool,
     /// Whether the holder is another call of the same lock manager.
     pub(crate) is_held_locally: bool,
     /// Whether the call's attempts ended in split votes and it never saw a holder, so that the lock may be
@@ -401,7 +404,7 @@ impl fmt::Debug for RoundReport {
     }
 }
 
-/// Prints the subject and verb of the message of [`Error::Contended`], such as `"a" is` or `"a", "b" are`.
+/// Prints the subject and verb of the message of [`Error::Contended`], such as `"a" is`.
 struct Subject<'a>(&'a RoundReport);
 
 impl fmt::Display for Subject<'_> {
@@ -409,8 +412,9 @@ impl fmt::Display for Subject<'_> {
         let RoundReport { resources, refusal, .. } = self.0;
         match (resources.as_slice(), &refusal.held_key) {
             ([_], _) => write!(f, "{resources} is"),
-            (_, Some(held)) => write!(f, "{:?} of {resources} is", Excerpt(held)),
-            _ => write!(f, "{resources} are"),
+            _ if refusal.is_for_any_name => write!(f, "all of {resources} are"),
+            (_, Some(held)) => write!(f, "{:?} is", Excerpt(held)),
+            _ => write!(f, "at least one of {resources} is"),
         }
     }
 }
@@ -424,7 +428,7 @@ impl fmt::Display for HolderText<'_> {
             if self.0.refusal.is_held_locally { "another call of this `Redlock`" } else { "another client" };
         match self.0.replies.iter().find_map(|reply| reply.holder) {
             Some(prefix) if prefix.is_shared() => f.write_str("readers")?,
-            Some(prefix) if self.0.holder.is_none() => write!(f, "{other}, {prefix}")?,
+            Some(prefix) if self.0.holder.is_none() => write!(f, "{other} (token {prefix}...)")?,
             _ => f.write_str(other)?,
         }
         KeyDetails(self.0).fmt(f)
@@ -437,8 +441,10 @@ struct KeyDetails<'a>(&'a RoundReport);
 
 impl fmt::Display for KeyDetails<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(holder) = &self.0.holder {
-            write!(f, ", {holder}")?;
+        match &self.0.holder {
+            Some(readers) if readers.prefix == SHARED_MARKER => write!(f, ", {readers}")?,
+            Some(holder) => write!(f, " (token {}..., {})", holder.prefix, holder.note)?,
+            None => {}
         }
         match self.0.non_expiring_key() {
             Some(key) => write!(
@@ -464,13 +470,15 @@ mod tests {
         let error = Error::Contended(report(&["a"]));
         assert_eq!(error.to_string(), "\"a\" is held by another client (4 attempts)");
         let error = Error::Contended(report(&["a", "b"]));
-        assert_eq!(error.to_string(), "\"a\", \"b\" are held by another client (4 attempts)");
+        assert_eq!(error.to_string(), "at least one of \"a\", \"b\" is held by another client (4 attempts)");
+        let all = error.clone().with_refusal(Refusal { is_for_any_name: true, ..Refusal::default() });
+        assert_eq!(all.to_string(), "all of \"a\", \"b\" are held by another client (4 attempts)");
         let one = error.with_refusal(Refusal {
             held_key: Some("b".into()),
             is_held_locally: true,
             ..Refusal::default()
         });
-        let expected = "\"b\" of \"a\", \"b\" is held by another call of this `Redlock` (4 attempts)";
+        let expected = "\"b\" is held by another call of this `Redlock` (4 attempts)";
         assert_eq!(one.to_string(), expected);
     }
 
@@ -491,7 +499,7 @@ mod tests {
         let noted = error(holder, None);
         assert_eq!(noted.report().unwrap().holder_note(), Some("x\\ny"));
         for (error, holder) in [
-            (noted, ", 01234567 (x\\ny)"),
+            (noted, " (token 01234567..., x\\ny)"),
             (error(None, None), ""),
             (
                 error(None, Some("a".to_owned())),

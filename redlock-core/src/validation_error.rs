@@ -43,12 +43,11 @@ pub enum InvalidRequest {
         /// [`drift_factor`](crate::RedlockBuilder::drift_factor).
         drift: Duration,
     },
-    /// The TTL exceeds [`MAX_TTL`](crate::MAX_TTL) or the lock manager's
-    /// [`max_ttl`](crate::RedlockBuilder::max_ttl).
+    /// The TTL exceeds [`MAX_TTL`] or the lock manager's [`max_ttl`](crate::RedlockBuilder::max_ttl).
     ///
     /// A long [`min_hold`](crate::LockRequest::min_hold) can cause this error too, because the library raises
     /// the TTL to cover the minimum hold time.
-    #[error("a TTL of {ttl:?} is too long: the maximum is {max:?}")]
+    #[error("a TTL of {ttl:?} is too long: the maximum is {max:?}{}", origin_of_maximum(*max))]
     TtlTooLong {
         /// The requested TTL, or the TTL that the minimum hold time needs.
         ttl: Duration,
@@ -86,7 +85,7 @@ pub enum InvalidRequest {
     ///
     /// Several readers can hold a shared lock at once. A fencing token could not put them in order, and a
     /// semaphore or `lock_any` could not limit their number.
-    #[error("a shared lock cannot be {option}; request an exclusive lock instead")]
+    #[error("{}", not_shareable_message(option))]
     NotShareable {
         /// A description of the option that conflicts with `shared`.
         option: &'static str,
@@ -106,6 +105,25 @@ pub enum InvalidRequest {
 }
 
 debug_as_display!(InvalidRequest, ConfigError);
+
+/// The longest TTL that a lock can have, which is 100 years.
+///
+/// The limit ensures that adding a TTL to the current time cannot overflow on a server or in the client. To
+/// set a lower limit, use [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl).
+pub const MAX_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+
+/// Returns the end of the message of [`InvalidRequest::TtlTooLong`], which names the option that set `max`.
+fn origin_of_maximum(max: Duration) -> &'static str {
+    if max < MAX_TTL { " (set by `max_ttl`, which also limits `min_hold`)" } else { "" }
+}
+
+/// Returns the message of [`InvalidRequest::NotShareable`].
+fn not_shareable_message(option: &str) -> String {
+    match option {
+        "fenced" => "a shared lock cannot be fenced; request an exclusive lock instead".to_owned(),
+        _ => format!("shared() cannot be combined with {option}"),
+    }
+}
 
 /// The reason why a lock manager could not be built.
 ///
@@ -175,8 +193,9 @@ pub enum ConfigError {
     /// The [`fence_counter_ttl`](crate::RedlockBuilder::fence_counter_ttl) is too short or too long.
     ///
     /// After a fencing counter has expired, the next fencing token comes from a client's wall clock. To keep
-    /// fencing tokens in order, the counters must live for longer than the clock skew between machines. The
-    /// counters cannot live for longer than [`MAX_TTL`](crate::MAX_TTL).
+    /// fencing tokens in order, the counters must live for longer than `2 x skew + a few seconds`, as
+    /// [`fence_counter_ttl`](crate::RedlockBuilder::fence_counter_ttl) explains. The counters cannot live for
+    /// longer than [`MAX_TTL`].
     #[error("the TTL of fencing counters must be at least {min:?} and at most {max:?}, not {ttl:?}")]
     InvalidFenceCounterTtl {
         /// The requested TTL.

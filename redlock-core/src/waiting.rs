@@ -321,6 +321,7 @@ impl<'a> Waiting<'a> {
         let now = self.nodes.now();
         self.consult_queue(now);
         let mut evidence = mem::take(self.evidence());
+        evidence.refusal.is_for_any_name = self.params.any;
         evidence.refusal.is_held_locally = self.ticket.is_held(now);
         self.nodes
             .iter()
@@ -497,9 +498,7 @@ impl<'a> Waiting<'a> {
         let timeout = nodes.timeout(params.ttl).min(self.attempts.time_left(nodes.now()));
         let replies = if should_inspect { &failed.replies[..] } else { &[] };
         let why = why_refused(nodes, keys, replies, params.note.is_some(), timeout);
-        let refusal = join(self.until_released(rollback), why).await.1;
-        // All names of a search were held, so the error must not single out the name that was read.
-        Refusal { held_key: refusal.held_key.filter(|_| *keys == params.resources), ..refusal }
+        join(self.until_released(rollback), why).await.1
     }
 
     /// Waits until the nodes have removed the keys of a failed attempt, or the call's time has run out.

@@ -127,7 +127,7 @@ mod tests {
             fence: None,
             holder: None,
         };
-        let text = "indeterminate: connection failed: refused (os error 111)";
+        let text = "no usable reply: connection failed: refused (os error 111)";
         assert_eq!(reply(None).to_string(), format!("node 1: {text}"));
         assert_eq!(reply(Some("redis-2")).to_string(), format!("redis-2: {text}"));
     }

@@ -207,7 +207,7 @@ pub fn certificate_remedy(text: &str) -> Option<&'static str> {
 
 /// Turns a server's error reply into a message for users: one printable line of bounded length.
 fn display_message(line: &str) -> String {
-    let line = strip_script_prefix(line);
+    let line = strip_script_suffix(strip_script_prefix(line));
     // An "unknown command" error quotes the first arguments of the command. Remove them, because they would
     // only show the beginning of a Lua script.
     let line = in_one_line(line.split(", with args beginning with").next().unwrap_or_default());
@@ -225,6 +225,15 @@ fn strip_script_prefix(line: &str) -> &str {
         line.strip_prefix("ERR Error running script").and_then(|text| text.rsplit_once("@user_script"));
     let is_line_number_char = |letter: char| letter.is_ascii_digit() || ": -".contains(letter);
     in_script.map_or(line, |(_, text)| text.trim_start_matches(is_line_number_char))
+}
+
+/// Removes the suffix that Redis 7 and later add to an error inside a script (the script's hash and a line
+/// number). Returns other errors unchanged.
+fn strip_script_suffix(line: &str) -> &str {
+    match line.rsplit_once(" script: ") {
+        Some((message, location)) if location.contains(", on @user_script:") => message,
+        _ => line,
+    }
 }
 
 /// The number of characters after which a server's error message is truncated.
@@ -403,6 +412,9 @@ mod tests {
         assert_eq!(classify(unknown).message, "ERR unknown command 'EVAL'");
         let old = "ERR Error running script (call to f_1b): @user_script:1: @user_script: 1: -OOM command not allowed";
         assert_eq!(classify(old).message, "OOM command not allowed");
+        let new = "WRONGTYPE Operation against a key script: 3760262d, on @user_script:3.";
+        assert_eq!(classify(new).message, "WRONGTYPE Operation against a key");
+        assert_eq!(classify("ERR bad script: too long").message, "ERR bad script: too long");
         assert_eq!(classify(&"ä".repeat(1_000)).message.chars().count(), MAX_MESSAGE_CHARS);
         let error = BackendError::from(classify("NOAUTH Authentication required."));
         assert_eq!(error.to_string(), "rejected: NOAUTH Authentication required.");

@@ -134,7 +134,8 @@ pub enum InvalidUrl {
     Scheme,
     /// The URL contains a character that must be percent-encoded, such as a space, or a `/` in the password.
     #[error(
-        "a `/`, `?`, `#` or space in a user name or password must be percent-encoded (%2F, %3F, %23, %20)"
+        "the URL contains a character that must be percent-encoded: a space anywhere (%20), or a `/`, `?` \
+         or `#` before the `@` (%2F, %3F, %23)"
     )]
     Unencoded,
     /// The URL has a user name without a password, or a password without a `:` before it.

@@ -171,8 +171,8 @@ mod tests {
             |uptime| with_restart_guard().check(|| Ok(uptime), None).map_err(|error| error.to_string());
         let too_recent = |ran: &str| {
             Err(format!(
-                "transient: the server started only {ran} ago and may have lost earlier locks; it can vote \
-                 once it has been running for 30 s"
+                "temporary error: the server started only {ran} ago and may have lost earlier locks; it can \
+                 vote once it has been running for 30 s"
             ))
         };
         assert_eq!(check(Duration::ZERO), too_recent("0 ms"));

@@ -5,13 +5,8 @@
 
 use std::time::Duration;
 
+pub use crate::validation_error::MAX_TTL;
 use crate::validation_error::{ConfigError, InvalidRequest};
-
-/// The longest TTL that a lock can have, which is 100 years.
-///
-/// The limit ensures that adding a TTL to the current time cannot overflow on a server or in the client. To
-/// set a lower limit, use [`RedlockBuilder::max_ttl`](crate::RedlockBuilder::max_ttl).
-pub const MAX_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// A validated TTL. It is a whole number of milliseconds, because the nodes expire keys in that unit, and the
 /// TTL of a lock never exceeds [`MAX_TTL`].

@@ -89,7 +89,7 @@ fn command_ends_before_the_lock_expires_when_a_majority_is_unresponsive() {
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
     assert!(soon(|| !is_running(&background)));
     assert!(ended.err.contains("cannot extend the lock on x on a quorum"), "{}", ended.err);
-    let is_reported = |server: &Server| ended.err.contains(&format!("{}: indeterminate", server.address()));
+    let is_reported = |server: &Server| ended.err.contains(&format!("{}: no usable reply", server.address()));
     assert!(servers[..2].iter().all(is_reported), "{}", ended.err);
     servers.iter().for_each(Server::resume);
 }

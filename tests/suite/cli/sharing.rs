@@ -35,7 +35,7 @@ fn commands_that_ask_for_any_resource_of_a_pool_each_lock_a_different_one() {
     assert_eq!(names, ["gpu:0", "gpu:1", "gpu:2"].into());
     let refused = CommandLine::new(&servers, &format!("{line} --no-wait")).script("true").finish();
     assert_eq!(refused.code, 75, "{}", refused.err);
-    assert!(refused.err.contains("\"gpu:0\", \"gpu:1\", \"gpu:2\" are held"), "{}", refused.err);
+    assert!(refused.err.contains(r#"all of "gpu:0", "gpu:1", "gpu:2" are held"#), "{}", refused.err);
     finish_holders(running.into());
 }
 

@@ -57,7 +57,7 @@ fn holder_is_reported_for_each_node_and_for_the_majority() {
     servers[2].kill();
     let ended = status(&servers, "x");
     assert_eq!(ended.code, 75, "{ended:?}");
-    assert!(ended.out.contains(&format!("  {}: indeterminate: ", servers[2].address())), "{}", ended.out);
+    assert!(ended.out.contains(&format!("  {}: no usable reply: ", servers[2].address())), "{}", ended.out);
     servers[1].pause();
     let ended = status_with_timeout("300ms", &servers, "x");
     assert_eq!(ended.code, 69, "{ended:?}");
@@ -133,7 +133,10 @@ fn each_node_is_listed_with_its_details_and_warnings() {
     servers[2].kill();
     let ended = node_status(&servers, "--strict x");
     assert_eq!(ended.code, 2, "{ended:?}");
-    assert!(ended.out.contains(&format!("{}: no vote: indeterminate: ", servers[2].address())), "{ended:?}");
+    assert!(
+        ended.out.contains(&format!("{}: no vote: no usable reply: ", servers[2].address())),
+        "{ended:?}"
+    );
     servers[1].kill();
     assert_eq!(node_status(&servers, "").code, 69);
 }
@@ -146,7 +149,7 @@ fn node_that_refuses_writes_has_no_vote() {
     for resources in ["", "x"] {
         let ended = node_status(&servers, &format!("--strict {resources}"));
         let line = ended.out.lines().find(|line| line.starts_with(&no_vote)).unwrap_or_default();
-        assert!(ended.code == 2 && line.contains("no vote: transient: OOM "), "{ended:?}");
+        assert!(ended.code == 2 && line.contains("no vote: temporary error: OOM "), "{ended:?}");
     }
     servers[1].command::<()>(&["CONFIG", "SET", "maxmemory", "0"]);
     let ended = node_status(&servers, "--strict");
@@ -174,7 +177,7 @@ fn warning_is_shown_if_acl_rules_prevent_checking_that_the_server_accepts_writes
 
     server.command::<()>(&["CONFIG", "SET", "maxmemory", "1"]);
     let ended = status("locks:monitoring");
-    assert!(ended.code == 69 && ended.out.contains("no vote: transient: OOM "), "{ended:?}");
+    assert!(ended.code == 69 && ended.out.contains("no vote: temporary error: OOM "), "{ended:?}");
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn error_reports_the_number_of_attempts_of_the_failed_call() {
         assert_eq!(attempts(&contended), 3, "`lock` makes one attempt and two retries");
         let queued = redlock.lock("x", s(10)).retry_count(2).await.unwrap_err();
         assert_eq!(attempts(&queued), 1, "a call that waits in the local queue makes only one final attempt");
-        let holder = format!("another call of this `Redlock`, {}", lock.token().prefix());
+        let holder = format!("another call of this `Redlock` (token {}...)", lock.token().prefix());
         let text = format!("\"x\" is held by {holder} (1 attempt");
         assert!(queued.to_string().starts_with(&text), "{queued}");
 

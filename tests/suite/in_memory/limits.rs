@@ -160,7 +160,7 @@ fn requests_sent_to_all_nodes_at_once_share_one_timer() {
         let error = result.unwrap().unwrap_err();
         assert_eq!(took, ms(1), "{error}");
         for reply in &error.report().unwrap().replies {
-            assert_eq!(reply.to_string(), format!("node {}: indeterminate: no connection yet", reply.node));
+            assert_eq!(reply.to_string(), format!("node {}: no usable reply: no connection yet", reply.node));
         }
     });
 }

@@ -183,7 +183,8 @@ fn contention_error_includes_the_note_of_the_holder_if_the_caller_also_has_one()
         let error = refused.unwrap_err();
         assert_eq!(error.report().unwrap().holder_note(), None);
         assert_eq!(took, ms(3), "a call without a note should take one round trip");
-        let text = format!("\"x\" is held by another client, {} (1 attempt; ", lock.token().prefix());
+        let text =
+            format!("\"x\" is held by another client (token {}...) (1 attempt; ", lock.token().prefix());
         assert!(error.to_string().starts_with(&text), "{error}");
         let without: Vec<_> = harness.requests().iter().zip(before).map(|(now, then)| now - then).collect();
 
@@ -194,7 +195,10 @@ fn contention_error_includes_the_note_of_the_holder_if_the_caller_also_has_one()
         let report = error.report().unwrap();
         assert_eq!(report.holder_note(), Some("a\\nb"));
         assert_eq!(report.holder.as_ref().unwrap().prefix, lock.token().prefix());
-        let text = format!("\"x\" is held by another client, {} (a\\nb) (1 attempt; ", lock.token().prefix());
+        let text = format!(
+            "\"x\" is held by another client (token {}..., a\\nb) (1 attempt; ",
+            lock.token().prefix()
+        );
         assert!(error.to_string().starts_with(&text), "{error}");
         let with: Vec<_> = harness.requests().iter().zip(before).map(|(now, then)| now - then).collect();
         assert!(with.iter().zip(without).all(|(with, without)| *with <= without + 1), "{with:?}");
@@ -207,7 +211,8 @@ fn holder_without_a_note_is_identified_by_its_token_prefix() {
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();
         let error = harness.redlock().try_lock("x", s(10)).note(NOTE).await.unwrap_err();
         assert!(error.report().unwrap().holder.is_none(), "{error}");
-        let text = format!("\"x\" is held by another client, {} (1 attempt; ", lock.token().prefix());
+        let text =
+            format!("\"x\" is held by another client (token {}...) (1 attempt; ", lock.token().prefix());
         assert!(error.to_string().starts_with(&text), "{error}");
     });
 }

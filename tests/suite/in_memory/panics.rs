@@ -30,7 +30,7 @@ fn backend_panic_counts_as_one_failed_node() {
             let mut lock = fixture.redlock().lock("x", s(10)).await.unwrap();
             if point.verb == "acquire" {
                 let vote = lock.replies()[1].to_string();
-                assert_eq!(vote, "node 1: indeterminate: the request panicked: out of order", "{point:?}");
+                assert_eq!(vote, "node 1: no usable reply: the request panicked: out of order", "{point:?}");
             }
             lock.extend(s(10)).await.unwrap();
             assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released, "{point:?}");

@@ -69,8 +69,8 @@ fn recently_restarted_node_cannot_vote_until_max_ttl_has_passed() {
         harness.nodes[1].restart_empty();
         harness.sleep(12_000).await;
         let error = guarded(harness).try_lock("x", TTL).await.unwrap_err();
-        let why = "node 1: transient: the server started only 12 s ago and may have lost earlier locks; \
-                   it can vote once it has been running for 30 s";
+        let why = "node 1: temporary error: the server started only 12 s ago and may have lost earlier \
+                   locks; it can vote once it has been running for 30 s";
         assert!(error.to_string().contains(why), "{error}");
         harness.sleep(1_000).await;
         harness.assert_free("x");

@@ -82,8 +82,8 @@ fn no_quorum_error_arrives_in_time_and_names_the_failed_nodes() {
         for part in [
             "\"x\"",
             "4 attempts",
-            "node 0: indeterminate: connection refused",
-            "node 2: transient: simulated failure",
+            "node 0: no usable reply: connection refused",
+            "node 2: temporary error: simulated failure",
         ] {
             assert!(text.contains(part), "{part:?} is not in {text:?}");
         }

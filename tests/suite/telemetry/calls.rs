@@ -100,7 +100,7 @@ fn failure_to_store_the_description_of_a_lock_holder_is_logged_at_debug_level() 
     let reported = capture.events_named("note not stored");
     assert_eq!(reported.len(), 2, "both storing and removing the note should fail");
     assert_eq!((reported[0].level, reported[0].get("node")), (Level::DEBUG, "0"));
-    assert_eq!(reported[0].get("error"), "indeterminate: no notes today");
+    assert_eq!(reported[0].get("error"), "no usable reply: no notes today");
     assert!(!format!("{:?}", capture.events()).contains("nightly"), "the note's text must not be logged");
 }
 

@@ -50,7 +50,7 @@ impl<T: Debug> Exchange<'_, T> {
         match &self.result {
             None => format!("the request was still pending after {:?}", self.ended_at - self.started_at),
             Some(Ok(reply)) => format!("{reply:?}"),
-            Some(Err(RequestError(error))) => format!("error: {error}"),
+            Some(Err(RequestError(error))) => format!("error: {}: {}", error.kind(), error.message()),
         }
     }
 
