@@ -96,7 +96,10 @@ pub(crate) struct Run {
     #[arg(short, long, value_name = "TIME", value_parser = duration)]
     pub(crate) wait: Option<Duration>,
 
-    /// Give up at once if the lock is held. If too few servers reply, retry for up to 5s.
+    /// Give up if the lock is held. If too few servers reply, retry for up to 5s.
+    ///
+    /// If only a minority of the reachable servers has the holder's key, giving up can take a few seconds,
+    /// because a split vote must be ruled out first.
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 

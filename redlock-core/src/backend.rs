@@ -240,8 +240,8 @@ pub use self::requests::{
 /// ## Inspecting keys
 ///
 /// Implement [`inspect`](Self::inspect) so that [`Redlock::inspect`](crate::Redlock::inspect) can report who
-/// holds a lock. The lock manager also calls the backend's `inspect` to decide whether to retry after a
-/// failed attempt.
+/// holds a lock. The lock manager also calls the backend's `inspect` to find a free name for `lock_any` or
+/// a semaphore, and to explain in the error why a call was refused.
 ///
 /// ## Connection details
 ///
@@ -439,8 +439,8 @@ pub trait LockBackend: fmt::Debug + Send + Sync + 'static {
     /// If [`Inspect::notes`] is set, the reply also includes each holder's [`Note`](crate::Note).
     ///
     /// The reply may be out of date by the time it arrives, so mutual exclusion must never depend on it. The
-    /// lock manager uses it only as a hint, for example to decide whether to retry after an attempt that did
-    /// not reach a quorum.
+    /// lock manager uses it only for [`Redlock::inspect`](crate::Redlock::inspect), to find a free name for
+    /// `lock_any` or a semaphore, and to explain in the error why a call was refused.
     ///
     /// This method is optional, and its default returns [`BackendErrorKind::Rejected`]. See
     /// [Inspecting keys](LockBackend#inspecting-keys).

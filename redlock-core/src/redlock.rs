@@ -115,9 +115,13 @@ impl Redlock {
     ///
     /// # Fairness
     ///
-    /// Calls that share a lock manager and request exactly the same names wait in a FIFO queue, in the order
-    /// in which they were first polled. Only the first call in the queue sends requests. When a holder that
-    /// uses the same manager releases the lock, the next call acquires the lock in one round trip.
+    /// Calls that share a lock manager and have the same names and options wait in a FIFO queue, in the order
+    /// in which they were first polled. Normally, only the first call in the queue sends requests. When a
+    /// holder that uses the same manager releases the lock, the next call acquires the lock in one round
+    /// trip.
+    ///
+    /// [`try_lock`](Self::try_lock) does not queue. Fenced calls and readers have separate queues, and a call
+    /// with a shorter retry delay than the first call may try out of turn.
     ///
     /// Time in the queue counts against a call's retries: each retry delay that passes uses up one retry.
     /// When a queued call has no retries left, it makes a final attempt, unless another queued call has just
@@ -221,7 +225,7 @@ impl Redlock {
     ///
     /// The call first tries a random name. If that name is held, the call asks the servers which names are
     /// free and tries those. If no name is free, the call waits for a release, within its retry limits. Calls
-    /// that share a lock manager and request exactly the same names wait in FIFO order. When several names
+    /// that share a lock manager and have the same names and options wait in FIFO order. When several names
     /// become free, the waiting calls acquire them concurrently.
     ///
     /// # Errors

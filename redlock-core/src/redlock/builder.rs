@@ -165,7 +165,8 @@ impl RedlockBuilder {
     /// [`Lock::name`](crate::Lock::name) returns the name without the prefix.
     /// [`Lock::resources`](crate::Lock::resources), errors, telemetry and [`LockParts`](crate::LockParts)
     /// contain the complete keys. [`Redlock::from_parts`] does not add a prefix, so you can transfer a lock
-    /// to a manager that has a different prefix.
+    /// to a manager that has a different prefix. The `redlock` command has no key prefix, so give it the
+    /// complete key, as in `redlock status locks:report`.
     ///
     /// In a Redis Cluster, a prefix with a hash tag, such as `{locks}:`, puts the keys of all locks in one
     /// slot. You can then lock several resources in one call, but a single shard handles all of the load.
@@ -491,7 +492,7 @@ impl RedlockBuilder {
     /// the previous fencing token was issued. The previous token could have come from a fast clock and the
     /// next from a slow clock, so the two clock errors add up.
     ///
-    /// Fencing tokens stay in order if `2 x error + a few seconds < ttl`, where `error` is the most by which
+    /// Fencing tokens stay in order if `ttl > 2 x skew + a few seconds`, where `skew` is the most by which
     /// any client's or server's wall clock is wrong. With the default of one day, each clock can be wrong by
     /// almost 12 hours. If your clocks could be further off, choose a longer `ttl`, or [keep the counters
     /// forever](Self::fence_counters_forever).
@@ -557,7 +558,9 @@ impl RedlockBuilder {
     ///
     /// * Acquiring a lock, extending it or receiving it with [`Redlock::from_parts`] needs a TTL of at most
     ///   `max_ttl`. A longer TTL fails with
-    ///   [`InvalidRequest::TtlTooLong`](crate::InvalidRequest::TtlTooLong).
+    ///   [`InvalidRequest::TtlTooLong`](crate::InvalidRequest::TtlTooLong). So does a
+    ///   [`min_hold`](crate::LockRequest::min_hold) that exceeds `max_ttl` once the allowance for clock drift
+    ///   is added.
     /// * The reply of a server that has been running for less than `max_ttl` is reported as a
     ///   [`Transient`](crate::BackendErrorKind::Transient) error. That server still takes part in extending
     ///   and releasing the locks that it stores.

@@ -320,7 +320,7 @@ impl<R> LockRequest<R> {
     /// exits. [`Lock::unlock`] then returns [`UnlockOutcome::Kept`](crate::UnlockOutcome::Kept).
     ///
     /// * The allowance for [clock drift](crate::RedlockBuilder::drift_factor) keeps the keys for about
-    ///   `min_hold x 1.01` by default, so a minimum of 23 h 50 min lasts for 24 h 4 min.
+    ///   `min_hold x 1.01` by default.
     /// * When the work ends, the client [shortens](crate::LockBackend::shorten) the keys' TTL to the rest of
     ///   the minimum. The keys keep their full TTL instead if the process crashes, if the servers are
     ///   unreachable at that moment, or if a backend cannot shorten keys.

@@ -66,7 +66,8 @@ impl Admission {
     }
 
     /// Applies the restart guard. Any lock that the server forgot was granted before the server started, and
-    /// lasts for at most `max_ttl`. All such locks have therefore expired once the uptime reaches `max_ttl`.
+    /// lasts for at most `max_ttl`. Once the uptime reaches `max_ttl`, each such lock has therefore either
+    /// expired or been extended, and an extension stores the lock on a majority of the servers again.
     fn check_uptime(
         &self,
         uptime: Result<Duration, BackendError>,
