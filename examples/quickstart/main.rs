@@ -1,19 +1,22 @@
-//! A demo in which six workers compete for one lock while two of the five nodes fail. The lock protects a
-//! shared counter, the account. Each worker reads the account, sleeps, and writes it back increased by one,
-//! so an update would be lost if two workers held the lock at once.
+//! A demo in which six workers compete for one lock while two of the five servers fail. The lock protects a
+//! shared counter. Each worker reads the counter, sleeps, and writes it back increased by one, so an update
+//! would be lost if two workers held the lock at once.
 //!
 //! ```text
 //! cargo run --example quickstart
+//! cargo run --example quickstart -- --details
 //! cargo run --example quickstart -- redis://127.0.0.1:7001 redis://127.0.0.1:7002 redis://127.0.0.1:7003
 //! ```
 //!
-//! Without arguments, the example uses in-memory nodes, pauses one of them and shuts down another. If you
+//! By default, the example uses in-memory servers, pauses one of them and shuts down another. If you
 //! pass server URLs, the example causes no failures itself. You can pause, resume or kill the servers while
 //! it runs, and watch the effect. As always with Redlock, a server that has lost its data must stay down for
 //! one TTL (1 s here) before it restarts.
 //!
 //! At the end, the example verifies that no two workers held the lock at the same time and that no update was
-//! lost. It also prints timings, which show that a successful attempt takes no longer while nodes are down.
+//! lost. It also prints timings, which show that a successful attempt takes no longer while servers are down.
+//! `--details` adds every acquisition with the servers' votes, every release, and more timings.
+//!
 //! The exit code is 0 on success, 1 if a check or a worker fails, and 2 if an argument is invalid.
 
 mod proof;
@@ -54,8 +57,8 @@ type BoxError = Box<dyn Error + Send + Sync>;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let urls: Vec<String> = env::args_os().skip(1).map(|url| url.to_string_lossy().into_owned()).collect();
-    let run = match Run::new(&urls) {
+    let arguments = env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned());
+    let run = match Run::new(arguments) {
         Ok(run) => Arc::new(run),
         Err(error) => {
             eprintln!("quickstart: {error}");
@@ -63,15 +66,11 @@ async fn main() -> ExitCode {
         }
     };
     let (holds, failures) = run.clone().run_workers().await;
-    run.timeline.end();
-
-    let spans: Vec<Span> = holds.iter().map(|hold| hold.span).collect();
-    let proof = Proof::new(&spans, run.account.load(Ordering::Acquire), TOTAL_HOLDS);
-    print!("{}", Summary { workers: &WORKERS, holds: &holds, health: &run.health });
-    println!("{proof}{}", summary::round_stats(&holds));
     for failure in &failures {
         println!("{failure}");
     }
+    let proof = run.proof(&holds);
+    println!("\n{}{proof}", run.summary(&holds));
     if proof.is_valid() && failures.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -81,7 +80,7 @@ struct Run {
     resource: String,
     /// The counter that the lock protects. Workers load and store it in separate steps, so that the lock is
     /// the only thing that prevents lost updates.
-    account: AtomicUsize,
+    counter: AtomicUsize,
     timeline: Arc<Timeline>,
     health: Arc<Health>,
     /// The in-memory nodes, in which the example causes failures. The list is empty if it uses real servers.
@@ -91,14 +90,18 @@ struct Run {
 }
 
 impl Run {
-    fn new(urls: &[String]) -> Result<Self, BoxError> {
+    fn new(arguments: impl Iterator<Item = String>) -> Result<Self, BoxError> {
+        let (options, urls): (Vec<_>, Vec<_>) = arguments.partition(|argument| argument.starts_with('-'));
+        if options.iter().any(|option| option != "--details") {
+            return Err("unknown option. Usage: quickstart [--details] [URL...]".into());
+        }
         let runtime = TokioRuntime::current();
         let mut memory_nodes = Vec::new();
         let mut nodes: Vec<Arc<dyn LockBackend>> = Vec::new();
-        for (position, url) in (1..).zip(urls) {
-            // An error names the argument by its position, because the URL may contain a password.
+        for (position, url) in (1..).zip(&urls) {
+            // An error names the server by its position, because its URL may contain a password.
             let node =
-                RedisBackend::open(url.as_str()).map_err(|error| format!("argument {position}: {error}"))?;
+                RedisBackend::open(url.as_str()).map_err(|error| format!("server {position}: {error}"))?;
             nodes.push(Arc::new(node));
         }
         if nodes.is_empty() {
@@ -106,20 +109,19 @@ impl Run {
             nodes.extend(memory_nodes.iter().map(|node| Arc::new(node.clone()) as Arc<dyn LockBackend>));
         }
 
-        let timeline = Arc::new(Timeline::new(
-            nodes.iter().map(|node| node.name().unwrap_or_default().to_owned()).collect(),
-        ));
+        let names = nodes.iter().map(|node| node.name().unwrap_or_default().to_owned()).collect();
+        let timeline = Arc::new(Timeline::new(names, urls.is_empty(), !options.is_empty()));
         let health = Arc::new(Health::new(timeline.clone()));
         let observed =
             (0..).zip(nodes).map(|(position, node)| ObservedNode::new(node, position, health.clone()));
         let redlock = Redlock::builder(runtime).nodes(observed).build()?;
 
-        timeline.begin(&WORKERS);
-        let (resource, acquisitions) = (unique_name("quickstart:account"), AtomicUsize::new(0));
+        timeline.begin(WORKERS.len(), HOLDS_PER_WORKER);
+        let (resource, acquisitions) = (unique_name("quickstart:counter"), AtomicUsize::new(0));
         Ok(Self {
             redlock,
             resource,
-            account: AtomicUsize::new(0),
+            counter: AtomicUsize::new(0),
             timeline,
             health,
             memory_nodes,
@@ -153,7 +155,16 @@ impl Run {
         (holds, failures)
     }
 
-    /// Increments the account `HOLDS_PER_WORKER` times under the lock, and records each turn in `holds`.
+    fn proof(&self, holds: &[Hold]) -> Proof {
+        let spans: Vec<Span> = holds.iter().map(|hold| hold.span).collect();
+        Proof::new(&spans, self.counter.load(Ordering::Acquire), TOTAL_HOLDS)
+    }
+
+    fn summary<'a>(&'a self, holds: &'a [Hold]) -> Summary<'a> {
+        Summary { workers: &WORKERS, holds, health: &self.health, timeline: &self.timeline }
+    }
+
+    /// Increments the counter `HOLDS_PER_WORKER` times under the lock, and records each turn in `holds`.
     async fn run_worker(&self, worker: usize, holds: &mut Vec<Hold>) -> Result<(), BoxError> {
         let (timeline, name) = (&self.timeline, WORKERS[worker]);
         for turn in 0..HOLDS_PER_WORKER {
@@ -169,28 +180,30 @@ impl Run {
             let from = timeline.now();
             let round_time = lock.took();
             let attempt = ordinal(lock.attempts());
-            timeline.log(from, name, &format!("holds, {attempt} attempt"), lock.replies());
+            timeline.detail(from, name, &format!("acquires, {attempt} attempt"), lock.replies());
             self.inject_faults();
 
-            let seen = self.account.load(Ordering::Acquire);
+            let seen = self.counter.load(Ordering::Acquire);
             sleep(varied_delay(worker, turn)).await;
             // If this worker was delayed until its lock expired, another worker may hold the lock now, so
             // this worker must not write.
             if !lock.is_valid() {
-                return Err("the lock lapsed before the account was written".into());
+                return Err("the lock expired before the counter was written".into());
             }
-            self.account.store(seen + 1, Ordering::Release);
+            self.counter.store(seen + 1, Ordering::Release);
 
             // Record the end time before sending the release. The next worker can acquire the lock before
             // `unlock` returns, so a later timestamp could look like an overlap.
             let to = timeline.now();
             let span = Span { from, to };
-            timeline.log(to, name, &format!("releases after {} ms", span.length().as_millis()), &[]);
+            timeline.detail(to, name, &format!("releases after {} ms", span.length().as_millis()), &[]);
             holds.push(Hold { worker, requested_at, span, round_time });
             match lock.unlock().await {
                 Ok(UnlockOutcome::Released) => {}
-                Ok(_) => timeline.log(timeline.now(), name, "no longer held it", &[]),
-                Err(error) => timeline.log(timeline.now(), name, &format!("cannot confirm: {error}"), &[]),
+                Ok(_) => timeline.log(timeline.now(), name, "had lost the lock before releasing it"),
+                Err(error) => {
+                    timeline.log(timeline.now(), name, &format!("cannot confirm the release: {error}"))
+                }
             }
             // Pause, so that this worker does not acquire the lock again before the other workers notice that
             // it is free.
@@ -209,19 +222,18 @@ impl Run {
             self.timeline.log(
                 self.timeline.now(),
                 b.name().unwrap_or_default(),
-                "is stopped, as by SIGSTOP",
-                &[],
+                "is frozen, and stops replying",
             );
         } else if acquisitions == 2 * TOTAL_HOLDS / 3 {
             d.shut_down();
-            self.timeline.log(self.timeline.now(), d.name().unwrap_or_default(), "is shut down", &[]);
+            self.timeline.log(self.timeline.now(), d.name().unwrap_or_default(), "is shut down");
         }
     }
 }
 
 /// Creates an in-memory node with a simulated round-trip time of 2 ms.
 fn memory_node(letter: &str, runtime: &TokioRuntime) -> MemoryBackend {
-    let node = MemoryBackend::new(runtime.clone()).with_name(format!("node {letter}"));
+    let node = MemoryBackend::new(runtime.clone()).with_name(format!("server {letter}"));
     node.delay_requests(Duration::from_millis(1));
     node.delay_replies(Duration::from_millis(1));
     node
@@ -242,12 +254,15 @@ fn varied_delay(worker: usize, turn: usize) -> Duration {
 #[cfg(test)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutual_exclusion_holds_while_two_of_five_nodes_fail() {
-    let run = Arc::new(Run::new(&[]).unwrap());
+    let run = Arc::new(Run::new(std::iter::empty()).unwrap());
     let (holds, failures) = run.clone().run_workers().await;
-    let spans: Vec<Span> = holds.iter().map(|hold| hold.span).collect();
-    let proof = Proof::new(&spans, run.account.load(Ordering::Acquire), TOTAL_HOLDS);
+    let proof = run.proof(&holds);
     assert!(proof.is_valid() && failures.is_empty(), "{proof}, {failures:?}");
     // Nodes b and d must be reported as down. Other nodes may be reported too, because a healthy node can
     // time out on a busy machine.
     assert!(run.health.down(run.timeline.now()).is_superset(&[1, 3].into()), "{:?}", run.health.changes());
+
+    let text = format!("{}{proof}", run.summary(&holds));
+    assert!(text.lines().count() <= 30 && text.lines().all(|line| line.len() <= 100), "{text}");
+    assert!(text.ends_with("no two workers ever held the lock at the same time."), "{text}");
 }

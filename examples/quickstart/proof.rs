@@ -60,9 +60,16 @@ impl Proof {
 
 impl fmt::Display for Proof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = if self.is_valid() { "" } else { "BROKEN: " };
         let Self { holds, overlaps, counter, expected } = self;
-        write!(f, "{verdict}{holds} holds, {overlaps} overlaps, counter {counter} of {expected}")
+        if self.is_valid() {
+            write!(f, "All {counter} updates reached the counter, and ")?;
+            return write!(f, "no two workers ever held the lock at the same time.");
+        }
+        writeln!(
+            f,
+            "FAILED: the workers completed {holds} of {expected} turns, and the counter is {counter}."
+        )?;
+        write!(f, "{overlaps} turns began while another worker still held the lock.")
     }
 }
 

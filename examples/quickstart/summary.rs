@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 
 use crate::{
     proof::Span,
-    timeline::letter,
-    watch::{Health, HealthChange},
+    timeline::{Timeline, letter},
+    watch::Health,
 };
 
 /// A record of one period in which a worker held the lock.
@@ -26,30 +26,33 @@ pub(crate) struct Summary<'a> {
     pub(crate) workers: &'a [&'a str],
     pub(crate) holds: &'a [Hold],
     pub(crate) health: &'a Health,
+    pub(crate) timeline: &'a Timeline,
 }
 
 impl fmt::Display for Summary<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.chart(f)?;
-        self.timing_table(f)
+        self.timing_table(f)?;
+        self.availability(f)
     }
 }
 
 impl Summary<'_> {
-    /// Writes a row for each worker that shows when it held the lock, and a row for the node failures.
+    /// Writes a row for each worker that shows when it held the lock, and a row for each node that shows when
+    /// it was down.
     fn chart(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let end = self.holds.iter().map(|hold| hold.span.to).max().unwrap_or_default();
-        writeln!(f, "Who held the lock, at {COLUMNS} instants from 0 to {} ms:", end.as_millis())?;
+        writeln!(f, "Timeline  (# the worker holds the lock, - the server is up, x the server is down)")?;
         for (worker, name) in self.workers.iter().enumerate() {
             let spans = self.holds.iter().filter(|hold| hold.worker == worker).map(|hold| hold.span);
-            writeln!(f, "{name:>6} {}", row(&spans.collect::<Vec<_>>(), end))?;
+            writeln!(f, "{name}  {}", worker_row(&spans.collect::<Vec<_>>(), end))?;
         }
-        let changes = self.health.changes();
-        if !changes.is_empty() {
-            let (row, key) = (changes_row(&changes, end), "(lower case: lost, upper case: back)");
-            writeln!(f, "{:>6} {row}  {key}", "nodes")?;
+        for node in 0..self.timeline.node_count() {
+            let symbol = |instant| if self.health.down(instant).contains(&node) { 'x' } else { '-' };
+            writeln!(f, "server {}  {}", letter(node), row(end, symbol))?;
         }
-        writeln!(f)
+        let (start, end) = ("0 ms", format!("{} ms", end.as_millis()));
+        writeln!(f, "{:10}{start}{end:>width$}\n", "", width = COLUMNS as usize - start.len())
     }
 
     /// Writes the timing table, which has a row for each combination of nodes that were down.
@@ -69,22 +72,43 @@ impl Summary<'_> {
             phases[index].1.push(hold.round_time);
             phases[index].2.push(idle_time(self.holds, position));
         }
-        writeln!(f, "{:<20}{:>5}{:>26}{:>26}", "", "", "winning round, ms", "free but awaited, ms")?;
-        writeln!(
-            f,
-            "{:<20}{:>5}{:>16}{:>10}{:>16}{:>10}",
-            "nodes down", "holds", "median", "max", "median", "max"
-        )?;
+        write!(f, "Servers down  Acquisitions  Median time to get a majority")?;
+        if self.timeline.details {
+            write!(f, "  Longest  Median handoff  Longest")?;
+        }
+        writeln!(f)?;
         for (down, rounds, idle_times) in &phases {
             let down: Vec<String> = down.iter().map(|node| letter(*node).into()).collect();
             let down = if down.is_empty() { "none".into() } else { down.join(", ") };
-            write!(f, "{down:<20}{:>5}", rounds.len())?;
-            for times in [rounds, idle_times] {
-                write!(f, "{:>16}{:>10}", millis(median(times)), millis(longest(times)))?;
+            write!(f, "{down:<12}{:>14}{:>31}", rounds.len(), millis(median(rounds)))?;
+            if self.timeline.details {
+                write!(f, "{:>9}", millis(longest(rounds)))?;
+                write!(f, "{:>16}{:>9}", millis(median(idle_times)), millis(longest(idle_times)))?;
             }
             writeln!(f)?;
         }
+        if self.timeline.details {
+            writeln!(
+                f,
+                "The handoff is the time for which the lock was free although a worker was waiting."
+            )?;
+        }
         writeln!(f)
+    }
+
+    /// Writes a sentence about the most nodes that were down during an acquisition, if any were down.
+    fn availability(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let down = self.holds.iter().map(|hold| self.health.down(hold.span.from).len()).max();
+        match down {
+            None | Some(0) => Ok(()),
+            Some(down) => {
+                writeln!(
+                    f,
+                    "Locking continued with {down} of the {} servers down.",
+                    self.timeline.node_count()
+                )
+            }
+        }
     }
 }
 
@@ -95,34 +119,15 @@ fn idle_time(holds: &[Hold], position: usize) -> Duration {
     holds[position].span.from.saturating_sub(released.max(first_request))
 }
 
-/// Formats the maximum and median duration of all successful attempts, for the last line of the output.
-pub(crate) fn round_stats(holds: &[Hold]) -> String {
-    let rounds: Vec<Duration> = holds.iter().map(|hold| hold.round_time).collect();
-    format!(", longest round {} ms, p50 {} ms", millis(longest(&rounds)), millis(median(&rounds)))
+/// Draws one worker's row of the chart, with `#` wherever the worker held the lock.
+fn worker_row(holds: &[Span], end: Duration) -> String {
+    row(end, |instant| if holds.iter().any(|hold| hold.contains(instant)) { '#' } else { '.' })
 }
 
-/// Draws one worker's row of the chart, with `#` wherever the worker held the lock. Each column samples a
-/// single instant. If a column covered an interval, two consecutive holders could both appear in it and would
-/// seem to overlap.
-fn row(holds: &[Span], end: Duration) -> String {
-    let held = |instant| holds.iter().any(|hold| hold.contains(instant));
-    (0..COLUMNS).map(|column| if held(end * column / COLUMNS) { '#' } else { '.' }).collect()
-}
-
-/// Draws the chart's row for the nodes. A lowercase letter marks a failure, and an uppercase letter marks a
-/// recovery.
-fn changes_row(changes: &[HealthChange], end: Duration) -> String {
-    let mut row = vec![' '; COLUMNS as usize];
-    for change in changes {
-        let column = change.at.as_nanos() * u128::from(COLUMNS) / end.as_nanos().max(1);
-        // If another change already occupies this column, use the next free column.
-        let free = (column as usize..row.len()).find(|column| row[*column] == ' ');
-        if let Some(column) = free {
-            let letter = letter(change.node);
-            row[column] = if change.is_up { letter.to_ascii_uppercase() } else { letter };
-        }
-    }
-    row.into_iter().collect()
+/// Draws one row of the chart. Each column samples a single instant. If a column covered an interval, two
+/// consecutive holders could both appear in it and would seem to overlap.
+fn row(end: Duration, symbol: impl Fn(Duration) -> char) -> String {
+    (0..COLUMNS).map(|column| symbol(end * column / COLUMNS)).collect()
 }
 
 fn median(times: &[Duration]) -> Option<Duration> {
@@ -137,7 +142,7 @@ fn longest(times: &[Duration]) -> Option<Duration> {
 }
 
 fn millis(time: Option<Duration>) -> String {
-    time.map_or("-".into(), |time| format!("{:.1}", time.as_secs_f64() * 1e3))
+    time.map_or("-".into(), |time| format!("{:.1} ms", time.as_secs_f64() * 1e3))
 }
 
 /// The width of the chart, in characters.
@@ -163,7 +168,7 @@ mod tests {
     #[test]
     fn chart_row_marks_the_instants_when_the_lock_was_held() {
         let span = |from, to| Span { from: Duration::from_millis(from), to: Duration::from_millis(to) };
-        let row = row(&[span(0, 20), span(700, 800)], Duration::from_millis(800));
+        let row = worker_row(&[span(0, 20), span(700, 800)], Duration::from_millis(800));
         assert_eq!(row, format!("##{}##########", ".".repeat(68)));
     }
 

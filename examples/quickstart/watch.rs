@@ -37,6 +37,7 @@ impl Health {
         Self { timeline, changes: Mutex::default() }
     }
 
+    #[cfg(test)]
     pub(crate) fn changes(&self) -> Vec<HealthChange> {
         self.lock_changes().clone()
     }
@@ -68,8 +69,8 @@ impl Health {
             return;
         }
         changes.push(HealthChange { at: if is_up { now } else { requested_at }, node, is_up });
-        let what = failure.map_or("works again".into(), |why| format!("fails: {why}"));
-        self.timeline.log(now, self.timeline.node(node), &what, &[]);
+        let what = failure.map_or("is up again".into(), |why| format!("is down: {why}"));
+        self.timeline.health_change(now, node, &what);
     }
 
     fn lock_changes(&self) -> MutexGuard<'_, Vec<HealthChange>> {
