@@ -22,7 +22,9 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     println!("worker 1: {}", work(&redlock, &message).await?);
     // A message queue may deliver the same message twice. The second delivery must not yield a lock.
     match work(&redlock, &message).await {
-        Err(Error::Lost(_)) => println!("worker 2: another worker has taken the lock"),
+        Err(Error::Lost(_)) => {
+            println!("worker 2: rejected, because worker 1 has already taken over the lock")
+        }
         other => println!("worker 2: {other:?}"),
     }
     Ok(())
@@ -37,7 +39,7 @@ async fn handle_request(redlock: &Redlock) -> Result<LockParts, Error> {
 /// Takes over the lock that `message` describes, and releases it when the work is done.
 async fn work(redlock: &Redlock, message: &LockParts) -> Result<String, Error> {
     let lock = redlock.from_parts(message).await?;
-    let done = format!("done, valid for another {:?}", lock.remaining());
+    let done = format!("took over the lock, which is valid for another {:.1?}", lock.remaining());
     lock.unlock().await?;
     Ok(done)
 }

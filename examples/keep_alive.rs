@@ -18,14 +18,14 @@ const TTL: Duration = Duration::from_secs(1);
 async fn main() -> Result<(), Box<dyn StdError>> {
     let redlock = redlock_examples::connect(env::args().skip(1))?;
     let import = begin_import(&redlock).await?;
-    println!("the import begins");
+    println!("acquired the lock, and started the import");
     // The sleep stands in for the import. An extension can fail, so watch for the loss of the lock as well.
     tokio::select! {
         // Check for the loss first. After a pause both branches can be ready, and without `biased`, tokio
         // picks one at random, so the import could continue under an expired lock.
         biased;
-        () = import.lost() => println!("another process may begin an import now: stop at once"),
-        () = sleep(TTL * 3) => println!("done after three times the TTL; still locked: {}", import.is_valid()),
+        () = import.lost() => println!("lost the lock, so the import must stop"),
+        () = sleep(TTL * 3) => println!("finished after 3 TTLs; lock still valid: {}", import.is_valid()),
     }
     println!("{:?}", import.unlock().await?);
     Ok(())

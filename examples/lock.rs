@@ -20,11 +20,11 @@ async fn main() -> Result<(), Box<dyn StdError>> {
 async fn work(redlock: &Redlock) -> Result<UnlockOutcome, Error> {
     let ttl = Duration::from_secs(10);
     let mut lock = redlock.lock("report", ttl).await?;
-    println!("locked after {} attempt(s), valid for another {:?}", lock.attempts(), lock.remaining());
+    println!("locked after {} attempt(s), valid for another {:.1?}", lock.attempts(), lock.remaining());
 
     match redlock.try_lock("report", ttl).await {
         Ok(_) => unreachable!("two clients hold the lock"),
-        Err(Error::Contended(_)) => println!("another client has to wait"),
+        Err(Error::Contended(_)) => println!("a second attempt is refused while the lock is held"),
         Err(error) => return Err(error),
     }
 

@@ -45,7 +45,7 @@ async fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let start = Instant::now();
     let held = acquire_locks(&redlock, locks).await;
     let took = start.elapsed();
-    println!("{} of {locks} locks taken in {took:.1?}", held.len());
+    println!("acquired {} of {locks} locks in {took:.1?}", held.len());
 
     let mut before = count_script_calls(urls).await?;
     for _ in 0..seconds.div_ceil(REPORT_INTERVAL.as_secs()) {
@@ -54,7 +54,7 @@ async fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
         let (after, took) = (count_script_calls(urls).await?, start.elapsed());
         let rate = (after - before) as f64 / urls.len() as f64 / took.as_secs_f64();
         let valid = held.iter().filter(|held| held.is_valid()).count();
-        println!("{valid} held; {rate:.0} extensions a second on each node");
+        println!("{valid} locks held; {rate:.0} extensions per second on each server");
         before = after;
     }
     Ok(())
@@ -90,7 +90,7 @@ async fn count_script_calls(urls: &[String]) -> Result<u64, Box<dyn Error>> {
         let mut connection = client.get_multiplexed_async_connection_with_config(&no_timeouts).await?;
         let stats: String = redis::cmd("INFO").arg("commandstats").query_async(&mut connection).await?;
         let calls = stats.lines().find_map(|line| line.strip_prefix("cmdstat_eval:calls="));
-        let calls = calls.and_then(|line| line.split(',').next()).ok_or("the server counts no scripts")?;
+        let calls = calls.and_then(|line| line.split(',').next()).ok_or("INFO reports no script calls")?;
         scripts += calls.parse::<u64>()?;
     }
     Ok(scripts)

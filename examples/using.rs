@@ -19,7 +19,7 @@ const ROWS: u32 = 20;
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let redlock = redlock_examples::connect(env::args().skip(1))?;
-    println!("{} rows", redlock.using("nightly-report", TTL, report).await?);
+    println!("the report is complete, with {} rows", redlock.using("nightly-report", TTL, report).await?);
     Ok(())
 }
 
@@ -28,7 +28,7 @@ async fn report(lease: Lease) -> u32 {
     while rows < ROWS {
         sleep(Duration::from_millis(100)).await;
         rows += 1;
-        println!("row {rows}; the lease has another {:?}", lease.remaining());
+        println!("row {rows}: the lock is valid for another {:.1?}", lease.remaining());
     }
     rows
 }

@@ -120,10 +120,10 @@ async fn run_in_memory() -> Result<(), Box<dyn StdError>> {
     };
     let faults = async {
         sleep(Duration::from_secs(6)).await;
-        println!("two of three nodes stop");
+        println!("two of the three servers stop replying");
         nodes[1..].iter().for_each(MemoryBackend::stop);
         sleep(Duration::from_secs(4)).await;
-        println!("the nodes are back");
+        println!("the two servers reply again");
         nodes[1..].iter().for_each(MemoryBackend::resume);
         sleep(Duration::from_secs(5)).await;
     };

@@ -85,7 +85,7 @@ impl LockDirectory {
         match answer {
             Some(Ok(Some(reply))) => Ok(reply),
             Some(Err(error)) => {
-                Err(BackendError::new(classify(&error), "cannot use the folder").with_source(error))
+                Err(BackendError::new(classify(&error), "cannot use the directory").with_source(error))
             }
             _ => Err(BackendError::timed_out(time_limit)),
         }

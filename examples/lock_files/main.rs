@@ -34,7 +34,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let ttl = Duration::from_secs(10);
 
     let lock = redlock.lock("report", ttl).retry_forever().await?;
-    println!("locked on {} folders for {:?}", directories.len(), lock.remaining());
+    println!("locked in {} directories, valid for {:.1?}", directories.len(), lock.remaining());
     for directory in &directories {
         println!(
             "  {}: {}",
@@ -44,12 +44,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     match redlock.try_lock("report", ttl).await {
         Ok(_) => return Err("two clients hold the lock".into()),
-        Err(error) => println!("a second time: {error}"),
+        Err(error) => println!("a second attempt is refused: {error}"),
     }
     tokio::time::sleep(Duration::from_secs(1)).await;
     println!("unlocked: {:?}", lock.unlock().await?);
 
     let backend_under_test = LockDirectory::open(temporary.path());
-    println!("the contract: {}", conformance::check(&backend_under_test, &runtime).await?);
+    println!("backend conformance checks: {}", conformance::check(&backend_under_test, &runtime).await?);
     Ok(())
 }

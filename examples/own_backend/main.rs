@@ -20,11 +20,11 @@ use redlock_core::{Redlock, TokioRuntime};
 async fn main() -> Result<(), Box<dyn Error>> {
     let nodes: Vec<_> = env::args().skip(1).map(client::node).collect();
     if nodes.is_empty() {
-        return Err("it needs the addresses of servers".into());
+        return Err("no servers given. Usage: own_backend HOST:PORT...".into());
     }
     let redlock = Redlock::builder(TokioRuntime::current()).nodes(nodes).build()?;
     let lock = redlock.lock("own-backend", Duration::from_secs(10)).await?;
-    println!("held for another {:?}", lock.remaining());
-    println!("{:?}", lock.unlock().await?);
+    println!("locked, valid for another {:.1?}", lock.remaining());
+    println!("unlocked: {:?}", lock.unlock().await?);
     Ok(())
 }

@@ -31,7 +31,7 @@ pub(crate) enum AccountError {
 
 impl AccountError {
     pub(crate) fn no_token() -> Self {
-        Self::Other("the request shows no fencing token".into())
+        Self::Other("the request has no fencing token".into())
     }
 }
 
@@ -44,7 +44,7 @@ impl From<StaleFence> for AccountError {
 impl fmt::Display for AccountError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Stale { highest } => write!(f, "the store has seen the token {highest}"),
+            Self::Stale { highest } => write!(f, "the store has seen the higher fencing token {highest}"),
             Self::Other(error) => error.fmt(f),
         }
     }

@@ -76,7 +76,7 @@ impl Arguments {
         while let Some(argument) = arguments.next() {
             match argument.as_str() {
                 "--postgres" => parsed.postgres = Some(arguments.next().ok_or("--postgres needs a URL")?),
-                option if option.starts_with('-') => return Err(format!("there is no option {option}")),
+                option if option.starts_with('-') => return Err(format!("unknown option {option}")),
                 _ => parsed.urls.push(argument),
             }
         }
@@ -106,18 +106,18 @@ fn managers(urls: &[String]) -> Result<[Redlock; 2], BoxError> {
 async fn run_both_scenarios(managers: &[Redlock; 2], store: &Store) -> Result<bool, BoxError> {
     let expected = INITIAL_BALANCE + DEPOSIT_A + DEPOSIT_B;
     println!(
-        "Two processes pay into one account, A pays {DEPOSIT_A} and B pays {DEPOSIT_B}. Each takes the lock, \
-         reads the balance,\nand writes the sum. The balance is {INITIAL_BALANCE}, so it should be \
-         {expected} in the end. But A is paused while it has\nthe lock, for longer than the {} ms for which \
-         the lock lives.",
+        "Two clients deposit into one account: A adds {DEPOSIT_A}, and B adds {DEPOSIT_B}. \
+         Each acquires the lock,\nreads the balance, and writes the sum. \
+         The balance starts at {INITIAL_BALANCE}, so it should end at {expected}.\n\
+         However, A is paused while it holds the lock, for longer than the lock's TTL of {} ms.",
         TTL.as_millis()
     );
 
-    println!("\n1. The lock alone\n");
+    println!("\n1. Without fencing tokens\n");
     let lock_alone = new_scenario(managers, store, false).await?.run(&Timeline::begin()).await?;
     println!("\n{}", lock_alone.explain_unfenced_run());
 
-    println!("\n2. The lock with fencing tokens, and a store that compares them\n");
+    println!("\n2. With fencing tokens, which the store checks\n");
     let with_tokens = new_scenario(managers, store, true).await?.run(&Timeline::begin()).await?;
     println!("\n{}", with_tokens.explain_fenced_run());
     Ok(lock_alone.deposit_was_lost() && with_tokens.fencing_saved_deposit())

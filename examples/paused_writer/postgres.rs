@@ -145,7 +145,7 @@ fn fence_to_bigint(fence: Option<NonZeroU64>) -> Result<i64, AccountError> {
 }
 
 fn no_row() -> AccountError {
-    AccountError::Other("the row is gone".into())
+    AccountError::Other("the account's row no longer exists".into())
 }
 
 async fn connect(url: &str) -> Result<Client, BoxError> {

@@ -25,7 +25,7 @@ impl Store {
             #[cfg(feature = "postgres")]
             Some(url) => Ok(Self::Postgres(Table::create(url).await?)),
             #[cfg(not(feature = "postgres"))]
-            Some(_) => Err("--postgres needs a feature: cargo run --features postgres ...".into()),
+            Some(_) => Err("--postgres needs a build with `--features postgres`".into()),
         }
     }
 

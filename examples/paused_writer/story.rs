@@ -61,7 +61,7 @@ impl Scenario {
         let lock_a = self.lock(a, A, timeline).await?;
         let seen_by_a = a.account.read(lock_a.fence()).await?;
         timeline.log_with_balance(A, &format!("reads {seen_by_a}"), seen_by_a);
-        timeline.log(A, &format!("checks: its lock is {}", validity(&lock_a)));
+        timeline.log(A, &format!("checks the lock: it is {}", validity(&lock_a)));
 
         // A's whole process now stops running, as it would during a long garbage collection, a virtual
         // machine migration or a laptop's sleep. `keep_alive` would not help, because its background task
@@ -69,7 +69,7 @@ impl Scenario {
         timeline.log(A, "is paused");
         sleep(TTL / 5).await;
 
-        timeline.log(B, "asks for the lock, and waits");
+        timeline.log(B, "waits for the lock");
         let lock_b = self.lock(b, B, timeline).await?;
         let seen_by_b = b.account.read(lock_b.fence()).await?;
         timeline.log(B, &format!("reads {seen_by_b}"));
@@ -83,7 +83,7 @@ impl Scenario {
 
         // A resumes just after its `is_valid` check. It cannot tell that it was paused, so it goes on to
         // write.
-        timeline.log(A, "continues");
+        timeline.log(A, "resumes");
         let sum = seen_by_a + DEPOSIT_A;
         let refused = match a.account.write(sum, lock_a.fence()).await {
             Ok(()) => {
@@ -92,8 +92,8 @@ impl Scenario {
             }
             Err(AccountError::Other(error)) => return Err(error),
             Err(refused) => {
-                timeline.log(A, &format!("adds {DEPOSIT_A}, writes {sum}: REFUSED"));
-                timeline.log(A, "knows that it is late: starts again");
+                timeline.log(A, &format!("adds {DEPOSIT_A}, writes {sum}: REJECTED"));
+                timeline.log(A, "starts over");
                 fences.extend(self.retry_deposit(timeline).await?);
                 Some(refused)
             }
@@ -122,9 +122,9 @@ impl Scenario {
             request = request.fenced();
         }
         let lock = request.await?;
-        timeline.log(who, &format!("has the lock for {} ms", TTL.as_millis()));
+        timeline.log(who, &format!("acquires the lock for {} ms", TTL.as_millis()));
         if let Some(fence) = lock.fence() {
-            timeline.log(who, &format!("its token: {fence}"));
+            timeline.log(who, &format!("gets fencing token {fence}"));
         }
         Ok(lock)
     }
@@ -147,11 +147,11 @@ impl Ending {
     /// Returns the explanation to print after the run without fencing tokens.
     pub(crate) fn explain_unfenced_run(&self) -> String {
         if !self.deposit_was_lost() {
-            return format!("This should have gone wrong, and did not: {self:?}");
+            return format!("Expected A's late write to erase B's deposit, but got: {self:?}");
         }
         format!(
-            "The {DEPOSIT_B} of B are gone: the balance is {}. A's lock was valid when A looked, and no lock can\n\
-             stop a write of somebody who has stopped looking. Nobody has noticed anything.",
+            "B's deposit of {DEPOSIT_B} is lost: the balance is {}, and neither client saw an error.\n\
+             A's lock expired between its check and its write, which no lock can prevent.",
             self.balance
         )
     }
@@ -159,11 +159,11 @@ impl Ending {
     /// Returns the explanation to print after the run with fencing tokens.
     pub(crate) fn explain_fenced_run(&self) -> String {
         if !self.fencing_saved_deposit() {
-            return format!("The tokens should have prevented it, and have not: {self:?}");
+            return format!("Expected fencing to reject A's late write, but got: {self:?}");
         }
         format!(
-            "Everything is there: the balance is {}. The store had seen the token of B, which is higher than\n\
-             that of A. So it refused the late write, and A knew that it had to start again.",
+            "Both deposits are kept: the balance is {}. The store had seen B's higher fencing token,\n\
+             so it rejected A's late write, and A repeated its deposit under a new lock.",
             self.balance
         )
     }
@@ -176,7 +176,7 @@ pub(crate) fn unique_name(name: &str) -> String {
 }
 
 fn validity(lock: &Lock) -> &'static str {
-    if lock.is_valid() { "valid" } else { "not valid any more" }
+    if lock.is_valid() { "valid" } else { "no longer valid" }
 }
 
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(20);

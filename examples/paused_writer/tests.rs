@@ -38,16 +38,16 @@ async fn without_fencing_a_paused_client_overwrites_the_deposit_of_another_clien
     assert!(ending.deposit_was_lost(), "{ending:?}");
     assert!(!ending.fencing_saved_deposit(), "{ending:?}");
     let expected = "  \
-  has the lock for 1000 ms
+  acquires the lock for 1000 ms
   reads 100                                                                       100
-  checks: its lock is valid
+  checks the lock: it is valid
   is paused
-                                        asks for the lock, and waits
-                                        has the lock for 1000 ms
+                                        waits for the lock
+                                        acquires the lock for 1000 ms
                                         reads 100
                                         adds 50, and writes 150                   150
                                         releases the lock
-  continues
+  resumes
   adds 10, and writes 110                                                         110
 ";
     assert_eq!(printed.trim(), expected.trim());
@@ -59,22 +59,22 @@ async fn fencing_rejects_the_late_write_and_the_client_retries() {
     assert!(ending.fencing_saved_deposit(), "{ending:?}");
     assert!(!ending.deposit_was_lost(), "{ending:?}");
     let expected = "  \
-  has the lock for 1000 ms
-  its token: 1111111111111111
+  acquires the lock for 1000 ms
+  gets fencing token 1111111111111111
   reads 100                                                                       100
-  checks: its lock is valid
+  checks the lock: it is valid
   is paused
-                                        asks for the lock, and waits
-                                        has the lock for 1000 ms
-                                        its token: 2222222222222222
+                                        waits for the lock
+                                        acquires the lock for 1000 ms
+                                        gets fencing token 2222222222222222
                                         reads 100
                                         adds 50, and writes 150                   150
                                         releases the lock
-  continues
-  adds 10, writes 110: REFUSED
-  knows that it is late: starts again
-  has the lock for 1000 ms
-  its token: 3333333333333333
+  resumes
+  adds 10, writes 110: REJECTED
+  starts over
+  acquires the lock for 1000 ms
+  gets fencing token 3333333333333333
   reads 150
   adds 10, and writes 160                                                         160
 ";

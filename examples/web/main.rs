@@ -72,7 +72,7 @@ impl Bank {
 /// Handles `POST /accounts/{account}/withdraw`. The request body is the amount.
 async fn withdraw(State(bank): State<Bank>, Path(account): Path<String>, body: String) -> Response {
     let Ok(amount) = body.trim().parse() else {
-        return (StatusCode::BAD_REQUEST, "the body is the amount\n").into_response();
+        return (StatusCode::BAD_REQUEST, "the request body must be an amount, such as 30\n").into_response();
     };
     let booked = bank
         .redlock
@@ -92,7 +92,7 @@ async fn withdraw(State(bank): State<Bank>, Path(account): Path<String>, body: S
         // The withdrawal is booked even if the release failed. The library retries the release in the
         // background.
         Ok((Some(balance), _)) => format!("{balance}\n").into_response(),
-        Err(Error::Contended(_)) => retry_later(StatusCode::LOCKED, "a withdrawal is under way\n"),
+        Err(Error::Contended(_)) => retry_later(StatusCode::LOCKED, "another withdrawal is in progress\n"),
         Err(Error::NoQuorum(_)) => retry_later(StatusCode::SERVICE_UNAVAILABLE, "cannot lock accounts now\n"),
         Ok((None, _)) | Err(Error::Lost(_)) => internal_error("the lock was lost: nothing was booked\n"),
         // A real service would log this error. Its details are internal, so do not send them to the client.
