@@ -2,10 +2,16 @@
 //! requests it sends. The tests slow down or pause in-memory nodes, and then check the keys, the simulated
 //! time or the number of requests that each node has received.
 
-use std::future::IntoFuture as _;
+use std::{
+    future::{IntoFuture as _, pending},
+    time::Duration,
+};
 
 use futures_util::future::join_all;
-use redlock_core::Error;
+use redlock_core::{
+    Acquire, AcquireFenced, AcquireReply, BackendError, Error, Extend, FencedReply, Inspect, KeyState,
+    LockBackend, LockRequest, Redlock, Release, ReleaseReply, async_trait,
+};
 use redlock_tests::harness::{Harness, ms, s};
 
 #[test]
@@ -81,4 +87,99 @@ fn nodes_needed_for_a_quorum_are_never_skipped_despite_a_backlog() {
         assert!(join_all(calls).await.iter().all(Result::is_err));
         assert!(harness.requests().iter().all(|requests| *requests >= 3_000), "{:?}", harness.requests());
     });
+}
+
+/// A node that supports every kind of lock, but never replies.
+#[derive(Debug)]
+struct Unresponsive {
+    has_connected: bool,
+}
+
+#[async_trait]
+impl LockBackend for Unresponsive {
+    async fn acquire(&self, _: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+        pending().await
+    }
+
+    async fn acquire_fenced(&self, _: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
+        pending().await
+    }
+
+    async fn extend(&self, _: Extend<'_>) -> Result<AcquireReply, BackendError> {
+        pending().await
+    }
+
+    async fn release(&self, _: Release<'_>) -> Result<ReleaseReply, BackendError> {
+        pending().await
+    }
+
+    async fn inspect(&self, _: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
+        pending().await
+    }
+
+    fn can_fence(&self) -> bool {
+        true
+    }
+
+    fn can_share(&self) -> bool {
+        true
+    }
+
+    fn has_connected(&self) -> bool {
+        self.has_connected
+    }
+}
+
+type MakeRequest = fn(&Redlock, Duration) -> LockRequest;
+
+/// Each kind of lock, with the factor that the manual applies to its node timeout.
+const KINDS: [(&str, u32, MakeRequest); 6] = [
+    ("exclusive", 1, |redlock, ttl| redlock.lock("x", ttl)),
+    ("several names", 1, |redlock, ttl| redlock.lock(["x", "y"], ttl)),
+    ("shared", 1, |redlock, ttl| redlock.lock("x", ttl).shared()),
+    ("fenced", 2, |redlock, ttl| redlock.lock("x", ttl).fenced()),
+    ("lock_any", 2, |redlock, ttl| redlock.lock_any(["x", "y", "z"], ttl)),
+    ("semaphore", 2, |redlock, ttl| redlock.semaphore("x", 100).lock(ttl)),
+];
+
+/// Checks the formula under "How long a call can take" in `docs/options.md`, with the default options.
+#[test]
+fn call_to_unresponsive_servers_ends_within_the_documented_bound() {
+    let longest_delay = ms(300);
+    for (kind, factor, request) in KINDS {
+        for has_connected in [true, false] {
+            Harness::new(3).test(async |harness| {
+                for (ttl, node_timeout) in [(s(10), ms(500)), (s(30), ms(1_500)), (s(60), s(2))] {
+                    let node_timeout = node_timeout * factor * if has_connected { 1 } else { 4 };
+                    for retries in [0, 3] {
+                        let redlock = harness.redlock_over(|_| Unresponsive { has_connected });
+                        let (result, took) = harness.timed(request(&redlock, ttl).retry_count(retries)).await;
+                        let case = format!("{kind}, connected: {has_connected}, {ttl:?}, {retries} retries");
+                        assert!(matches!(result, Err(Error::NoQuorum(_))), "{case}: {result:?}");
+                        let bound = (retries + 2) * node_timeout + retries * longest_delay;
+                        assert!(took <= bound, "{case}: {took:?} exceeds {bound:?}");
+                    }
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn call_to_unresponsive_servers_ends_within_its_acquire_timeout() {
+    for (kind, _, request) in KINDS {
+        for has_connected in [true, false] {
+            Harness::new(3).test(async |harness| {
+                for timeout in [ms(1), ms(300), s(5)] {
+                    let redlock = harness.redlock_over(|_| Unresponsive { has_connected });
+                    let (result, took) =
+                        harness.timed(request(&redlock, s(10)).acquire_timeout(timeout)).await;
+                    let case = format!("{kind}, connected: {has_connected}, {timeout:?}");
+                    assert!(matches!(result, Err(Error::NoQuorum(_))), "{case}: {result:?}");
+                    // A timeout below 50 ms counts as 50 ms.
+                    assert!(took <= timeout.max(ms(50)), "{case}: {took:?}");
+                }
+            });
+        }
+    }
 }

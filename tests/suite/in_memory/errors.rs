@@ -125,3 +125,40 @@ fn error_reports_the_number_of_attempts_of_the_failed_call() {
         assert_eq!(attempts(&lost), 1, "the last background extension");
     });
 }
+
+#[test]
+fn contended_message_claims_only_what_is_known_about_several_names() {
+    Harness::new(3).test(async |harness| {
+        let (redlock, other) = (harness.redlock(), harness.redlock());
+        let lock = other.lock("h2", s(10)).await.unwrap();
+        let holder = format!("held by another client (token {}...)", lock.token().prefix());
+        let unread = redlock.try_lock(["h1", "h2"], s(10)).await.unwrap_err().to_string();
+        assert!(unread.starts_with(&format!(r#"at least one of "h1", "h2" is {holder}"#)), "{unread}");
+        let read = redlock.lock(["h1", "h2"], s(10)).await.unwrap_err().to_string();
+        assert!(read.starts_with(&format!(r#""h2" is {holder}"#)), "{read}");
+        let _lock = other.lock("h1", s(10)).await.unwrap();
+        for retries in [0, 3] {
+            let any =
+                redlock.lock_any(["h1", "h2"], s(10)).retry_count(retries).await.unwrap_err().to_string();
+            assert!(any.starts_with(r#"all of "h1", "h2" are held by another client"#), "{any}");
+        }
+    });
+}
+
+#[test]
+fn invalid_request_names_the_options_that_caused_it() {
+    Harness::new(3).test(async |harness| {
+        let limited = harness.builder().max_ttl(s(60)).build().unwrap();
+        assert_eq!(
+            limited.lock("x", s(120)).await.unwrap_err().to_string(),
+            "invalid request: a TTL of 120s is too long: the maximum is 60s (set by `max_ttl`, which also \
+             limits `min_hold`)"
+        );
+        let unlimited = harness.redlock().lock("x", 2 * redlock_core::MAX_TTL).await.unwrap_err();
+        assert!(!unlimited.to_string().contains("max_ttl"), "{unlimited}");
+        assert_eq!(
+            limited.lock_any(["x", "y"], s(10)).shared().await.unwrap_err().to_string(),
+            "invalid request: shared() cannot be combined with lock_any or a semaphore"
+        );
+    });
+}
