@@ -29,7 +29,7 @@ pub(crate) fn allocations(plan: &Plan) -> Vec<Line> {
         };
         cycles(200);
         let round = |_| count(&mut || cycles(CYCLES)) as f64 / f64::from(CYCLES);
-        let what = format!("allocations for a lock and its unlock{label_suffix}, three nodes");
+        let what = format!("allocations per lock and unlock{label_suffix}, three servers");
         Line::new(what, "", (0..plan.rounds).map(round).collect())
     };
     [(Adapter::RedisRs, ""), (Adapter::Fred, " with fred")].map(line).into()

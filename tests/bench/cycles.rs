@@ -28,7 +28,7 @@ pub(crate) fn one_task(plan: &Plan) -> Vec<Line> {
 pub(crate) fn many_tasks(plan: &Plan) -> Vec<Line> {
     let servers = Server::start_some(3);
     let [ours, floor, fred, fred_floor] = plan.block_on(compare_adapters(plan, &urls(&servers), MANY_TASKS));
-    let cpu = "64 tasks: client CPU for a lock and its unlock";
+    let cpu = "64 tasks: client CPU time per lock and unlock";
     vec![
         relative("64 tasks: throughput", &ours, &floor, Sample::per_second),
         relative("64 tasks with fred: throughput", &fred, &fred_floor, Sample::per_second),
@@ -39,7 +39,7 @@ pub(crate) fn many_tasks(plan: &Plan) -> Vec<Line> {
 pub(crate) fn network(plan: &Plan) -> Vec<Line> {
     let servers = Server::start_some(3);
     let urls: Vec<String> = servers.iter().map(|server| delayed_url(server, ONE_WAY)).collect();
-    let network_label = "network with round trips of 1 ms";
+    let network_label = "1 ms round trip";
     let mut lines = Vec::new();
     for (tasks, tasks_label, what, figure) in [
         (1, "one task", "latency (p50) of lock and unlock", Sample::p50 as fn(&Sample) -> f64),
@@ -54,7 +54,7 @@ pub(crate) fn network(plan: &Plan) -> Vec<Line> {
             figure,
         ));
     }
-    lines.push(handoff_latency(plan, &urls, &format!("hand-over to a waiting process, {network_label}")));
+    lines.push(handoff_latency(plan, &urls, &format!("handoff to a waiting process, {network_label}")));
     lines
 }
 
@@ -69,8 +69,8 @@ pub(crate) fn limit(plan: &Plan) -> Vec<Line> {
     });
     let cycles_per_core = client_cpu.iter().map(|cost| 1e6 / cost).collect();
     vec![
-        Line::new("CPU of a node for a lock and its unlock", " µs", node_cpu),
-        Line::new("locks and unlocks that one core of a client can do", "/s", cycles_per_core),
+        Line::new("server CPU time per lock and unlock", " µs", node_cpu),
+        Line::new("locks acquired and released on one client core", "/s", cycles_per_core),
     ]
 }
 

@@ -1,6 +1,6 @@
-//! The `faults` row, which measures locking while one of three nodes is killed or frozen. For each fault, the
-//! row measures throughput in the first seconds after the node fails. It then leaves the node down, and
-//! measures throughput and latency in the steady state.
+//! The `faults` row, which measures locking while one of three servers is killed or frozen. For each fault,
+//! the row measures throughput in the first seconds after the server fails. It then leaves the server down,
+//! and measures throughput and latency in the steady state.
 
 use std::time::Duration;
 
@@ -41,13 +41,14 @@ pub(crate) fn faults(plan: &Plan) -> Vec<Line> {
             start_fault(&mut servers[2]);
             (onset_ratios, rounds(plan, &contenders, MANY_TASKS).await, rounds(plan, &contenders, 1).await)
         });
-        let throughput = "throughput, relative to hand-written requests with all nodes up";
-        let latency = "latency (p50), relative to hand-written requests with the same node";
-        let what = format!("64 tasks, the first 3 s after one of three nodes is {onset_label}: {throughput}");
+        let throughput = "throughput, relative to hand-written requests with all servers up";
+        let latency = "latency (p50), relative to hand-written requests with the same server";
+        let what =
+            format!("64 tasks, the first 3 s after one of three servers is {onset_label}: {throughput}");
         lines.push(Line::new(what, "", onset_ratios));
-        let what = format!("64 tasks, one of three nodes {steady_label}: {throughput}");
+        let what = format!("64 tasks, one of three servers {steady_label}: {throughput}");
         steady_lines.push(Line::new(what, "", ratio(&ours, &healthy, Sample::per_second)));
-        let what = format!("one task, one of three nodes {steady_label}: {latency} {steady_label}");
+        let what = format!("one task, one of three servers {steady_label}: {latency} {steady_label}");
         steady_lines.push(Line::new(what, "", ratio(&one_task, &floor, Sample::p50)));
     }
     lines.extend(steady_lines);
@@ -60,7 +61,7 @@ type ServerAction = fn(&mut Server);
 /// the function that starts the fault, and the function that ends it.
 const FAULTS: [(&str, &str, ServerAction, ServerAction); 2] = [
     ("killed", "killed", Server::kill, Server::restart),
-    ("stopped", "frozen (SIGSTOP)", |node| node.pause(), |node| node.resume()),
+    ("frozen", "frozen (SIGSTOP)", |node| node.pause(), |node| node.resume()),
 ];
 /// How long throughput is measured immediately after a node fails.
 const ONSET: Duration = Duration::from_secs(3);

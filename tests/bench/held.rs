@@ -45,13 +45,17 @@ pub(crate) fn held(_: &Plan) -> Vec<Line> {
     let node_bytes = (used() - used_before) / 10_000.0;
     vec![
         Line::new(
-            "100,000 locks kept alive: client memory for each, without its name",
+            "100,000 locks kept alive: client memory per lock, excluding its name",
             " B",
             vec![many.bytes],
         ),
-        Line::new("10,000 locks kept alive, TTL 10 s: client CPU, of one core", " %", vec![fewer.busy]),
         Line::new(
-            "10,000 locks kept alive: memory of a node for each, with its name",
+            "10,000 locks kept alive, TTL 10 s: client CPU usage, as a share of one core",
+            " %",
+            vec![fewer.busy],
+        ),
+        Line::new(
+            "10,000 locks kept alive: server memory per lock, including its name",
             " B",
             vec![node_bytes],
         ),

@@ -1,10 +1,11 @@
 //! The benchmarks that `cargo bench -p redlock-tests` runs.
 //!
-//! The benchmarks are grouped into named *rows*, and each row produces one or more lines of the table in
-//! `docs/performance.md`. A row repeats its measurements several times, and each repetition is called a
-//! *round*. Most rows compare the library with the *floor*, a baseline that sends the same requests with
-//! hand-written code. The two take turns within each round and are reported as a ratio, so that other load on
-//! the machine affects both alike.
+//! The benchmarks are grouped into named *rows*, and each row produces one or more figures. All figures are
+//! stored in `docs/performance/results.json`, and `docs/performance.md` shows the main ones.
+//!
+//! A row repeats its measurements several times, and each repetition is called a *round*. Most rows compare
+//! the library with the *floor*, a baseline that sends the same requests with hand-written code. The two take
+//! turns within each round and are reported as a ratio, so that other load on the machine affects both alike.
 
 #![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
@@ -13,7 +14,7 @@ use std::{fs, path::PathBuf, time::Duration};
 use clap::{Parser, builder::PossibleValuesParser};
 use tokio::runtime::Builder;
 
-use self::table::{Line, Results, json, replace_table, table};
+use self::table::{Line, Results, json, table};
 use crate::harness::server::Server;
 
 mod allocations;
@@ -24,6 +25,7 @@ mod distance;
 mod faults;
 mod held;
 mod overload;
+mod page;
 mod polls;
 mod processes;
 mod sharing;
@@ -104,9 +106,8 @@ fn write(measured: Results) {
     let read = |path| fs::read_to_string(path).expect("the file is readable");
     let mut results: Results = serde_json::from_str(&read(&file)).expect("results.json is valid");
     results.extend(measured);
-    let text = replace_table(&read(&page), &table(&results, ROWS.iter().map(|row| row.0)));
     fs::write(&file, json(&results)).expect("the file is writable");
-    fs::write(&page, text.expect("the page contains both table markers")).expect("the file is writable");
+    fs::write(&page, page::render(&read(&page), results)).expect("the file is writable");
     println!("written to docs/performance.md and docs/performance");
 }
 

@@ -2,6 +2,9 @@
 //!
 //! Each scenario runs in a new process with new servers, so that its memory can be measured and its backlog
 //! cannot affect the next scenario. Each also has a deadline, so the row ends even if no call succeeds.
+//!
+//! In the read-write lock scenarios, up to 20,000 readers wait behind a writer for 2 s. A reader counts as
+//! failed if it has not finished 8 s after the writer releases the lock.
 
 use std::{
     fs,
@@ -44,17 +47,21 @@ pub(crate) fn overload(plan: &Plan) -> Vec<Line> {
     let mut lines = Vec::new();
     for (label, workers) in [("200", 200), ("2,000", 2_000)] {
         let [in_use] = measure(plan, Scenario::Permits { workers });
-        let what = format!("{label} workers, round trips of 2 ms, 100 ms of work: permits in use, of 100");
+        let what = format!("{label} workers, 100 permits, 2 ms round trip, 100 ms of work: permits in use");
         lines.push(Line::new(what, "", in_use));
     }
     for (label, calls) in [("2,000", 2_000), ("20,000", 20_000)] {
         let [failed, seconds, bytes] = measure(plan, Scenario::Readers { calls });
-        let what = |figure: &str| format!("{label} readers behind a writer: {figure}");
+        let what = |figure: &str| format!("{label} readers waiting for a writer: {figure}");
         let limit = READERS_DEADLINE.as_secs();
         lines.extend([
-            Line::new(what(&format!("calls that fail or still wait {limit} s after its unlock")), "", failed),
-            Line::new(what("time from its unlock until all calls have ended"), " s", seconds),
-            Line::new(what("peak client memory for each call"), " B", bytes),
+            Line::new(
+                what(&format!("calls that fail or still wait {limit} s after the release")),
+                "",
+                failed,
+            ),
+            Line::new(what("time from the release until all calls have returned"), " s", seconds),
+            Line::new(what("peak client memory per call"), " B", bytes),
         ]);
     }
     let [contended] = measure(plan, Scenario::Timeouts { calls: 10_000 });
@@ -62,7 +69,7 @@ pub(crate) fn overload(plan: &Plan) -> Vec<Line> {
     lines.push(Line::new(what, " %", contended));
 
     let [[few], [many]] = [200, 2_000].map(|names| measure(plan, Scenario::Handoff { names }));
-    let what = "handoff of a lock on 2,000 names: client CPU, relative to 200 names";
+    let what = "handoff of a lock on 2,000 names: client CPU time, relative to 200 names";
     lines.push(Line::new(what, "", many.iter().zip(few).map(|(many, few)| many / few).collect()));
     lines
 }

@@ -27,7 +27,7 @@ pub(super) fn polls(plan: &Plan) -> Vec<Line> {
         }
         added
     });
-    vec![Line::new("Time that `using` adds to each poll of its closure", " ns", added)]
+    vec![Line::new("time that `using` adds to each poll of its closure", " ns", added)]
 }
 
 /// Returns a future that does nothing, and completes after [`POLLS`] polls.

@@ -43,11 +43,11 @@ pub(crate) fn turns(plan: &Plan) -> Vec<Line> {
         waits.push(percentile(&turns.each_ref().map(|turns| &turns.waits[..]).concat(), 99.0) / fair_wait);
         attempts.push(f64::from(turns.iter().map(|turns| turns.attempts).sum::<u32>()) / TOTAL_TURNS as f64);
     }
-    let label = "16 processes that take turns with one resource";
+    let label = "16 processes competing for one lock";
     vec![
-        Line::new(format!("{label}: total time, relative to one alone"), "", total_times),
-        Line::new(format!("{label}: wait (p99), relative to a turn of each other process"), "", waits),
-        Line::new(format!("{label}: attempts for each lock"), "", attempts),
+        Line::new(format!("{label}: total time, relative to one process taking all turns"), "", total_times),
+        Line::new(format!("{label}: wait (p99), relative to a FIFO queue"), "", waits),
+        Line::new(format!("{label}: attempts per acquisition"), "", attempts),
         fairness(plan, &mut workers[..2]),
         fairness(plan, &mut workers[..4]),
     ]
@@ -64,12 +64,12 @@ fn fairness(plan: &Plan, workers: &mut [Worker]) -> Line {
         turns.sort_by(f64::total_cmp);
         turns[0] / turns[number - 1]
     };
-    let what = format!("{number} processes in a loop for 3 s: fewest turns of one, relative to most");
+    let what = format!("{number} processes locking in a loop for 3 s: fairness (fewest turns / most turns)");
     Line::new(what, "", (0..plan.rounds).map(fairness_in_round).collect())
 }
 
 pub(crate) fn hand_over(plan: &Plan) -> Vec<Line> {
-    vec![handoff_latency(plan, &urls(&Server::start_some(3)), "hand-over to a waiting process")]
+    vec![handoff_latency(plan, &urls(&Server::start_some(3)), "handoff to a waiting process")]
 }
 
 /// Measures the median time that a lock takes to pass from its holder to a waiting process, relative to the

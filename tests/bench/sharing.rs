@@ -19,12 +19,12 @@ pub(crate) fn fencing(plan: &Plan) -> Vec<Line> {
     let requests: [MakeRequest; 2] = [plain, |redlock, name| plain(redlock, name).fenced()];
     let [one, many] = [1, MANY_TASKS].map(|tasks| compare_requests(plan, requests, tasks));
     let line = |what: &str, [plain, fenced]: &[Vec<Sample>; 2], figure| {
-        let what = format!("{what}, relative to those without");
+        let what = format!("{what}, relative to a plain lock");
         Line::new(what, "", ratio(fenced, plain, figure))
     };
     vec![
-        line("one task, locks with a fencing token: latency (p50)", &one, Sample::p50),
-        line("64 tasks, locks with a fencing token: throughput", &many, Sample::per_second),
+        line("one task, with a fencing token: latency (p50)", &one, Sample::p50),
+        line("64 tasks, with a fencing token: throughput", &many, Sample::per_second),
     ]
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn sharing(plan: &Plan) -> Vec<Line> {
         Line::new(what, "", ratio(samples, &plain, Sample::p50))
     };
     vec![
-        line("one of 16 names with 15 held", &sixteen),
+        line("`lock_any` of 16 names with 15 held", &sixteen),
         line("a shared lock", &reader),
         plan.block_on(writer_wait_time(plan)),
         plan.block_on(reader_cpu_cost(plan)),
@@ -100,7 +100,11 @@ async fn writer_wait_time(plan: &Plan) -> Line {
         writer.unlock().await.expect("all servers work");
     }
     assert!(readers.try_join_next().is_none(), "no reader task has ended");
-    Line::new("a writer beside 100 readers that come and go: time until it has the lock", " ms", waits)
+    Line::new(
+        "one writer, 100 readers locking in a loop: time until the writer acquires the lock",
+        " ms",
+        waits,
+    )
 }
 
 /// Measures a server's CPU time for acquiring and releasing a shared lock that 1,000 other readers hold.
@@ -113,7 +117,7 @@ async fn reader_cpu_cost(plan: &Plan) -> Line {
     }
     let reader = Contender::Ours(redlock, |redlock, _| shared(redlock, "index"));
     let [node_cpu, _] = cpu_costs(plan, &servers[0], &reader).await;
-    let what = "CPU of a node for a shared lock and its unlock, beside 1,000 readers";
+    let what = "1,000 readers hold a lock: server CPU time per additional shared lock and unlock";
     Line::new(what, " µs", node_cpu)
 }
 

@@ -1,6 +1,6 @@
 //! Formats the benchmark results. The Markdown table in `docs/performance.md` shows the median and the range
-//! of each figure. The JSON file keeps the value of every round, so that the table can be regenerated after a
-//! run that measures only some rows.
+//! of the main figures. The JSON file keeps every round of every figure, so that the table can be regenerated
+//! after a run that measures only some rows.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Line {
     /// The label in the table's first column.
-    what: String,
+    pub(super) what: String,
     /// The unit to print after each value, including its leading space. Empty for a ratio or a count.
     unit: String,
     /// The value measured in each round.
@@ -43,7 +43,7 @@ pub(crate) fn percentile(numbers: &[f64], percent: f64) -> f64 {
 
 /// Returns a Markdown table of the rows in `names`, in that order. Rows without results are skipped.
 pub(crate) fn table<'a>(results: &Results, names: impl IntoIterator<Item = &'a str>) -> String {
-    let mut text = String::from("| what | median | least to most | row |\n|---|---|---|---|\n");
+    let mut text = String::from("| Measurement | Median | Range | Row |\n|---|---|---|---|\n");
     for name in names {
         for line in results.get(name).into_iter().flatten() {
             let [least, median, most] = [0.0, 50.0, 100.0].map(|percent| line.format_percentile(percent));

@@ -41,17 +41,17 @@ pub(crate) fn waiting(plan: &Plan) -> Vec<Line> {
     });
     vec![
         Line::new(
-            "a client alone that locks one name again and again: throughput, relative to new names",
+            "one client locking the same name in a loop: throughput, relative to a new name each time",
             "",
             throughput_ratios,
         ),
         Line::new(
-            "a call beside a process that locks the same name again and again: longest of 20 waits",
+            "one waiter competing with a process that locks in a loop: longest of 20 waits",
             " ms",
             longest_waits,
         ),
         Line::new(
-            "100 clients that want a lock for the first time, for 10 ms each: time until all have had it",
+            "100 new clients that each hold one lock for 10 ms: time until all have finished",
             " s",
             total_times,
         ),
