@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     /// Fragments of the messages that mention the Rust API, but that the command cannot cause.
-    const NEVER_PRINTED: [&str; 10] = [
+    const NEVER_PRINTED: [&str; 11] = [
         // The command runs on tokio, makes one lock request, and sets no limit on attempts.
         "#[tokio::main]",
         "needs an async runtime",
@@ -64,6 +64,8 @@ mod tests {
         "injected by `",
         // The command's backend has its own `uptime` method.
         "use a backend that",
+        // The library removes this part of a server's error.
+        "@user_script",
     ];
 
     #[test]
