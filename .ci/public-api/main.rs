@@ -19,8 +19,14 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 /// Returns whether programs can rely on `item`. They cannot rely on a missing auto trait, which is printed as
-/// `impl !Trait`, or name the compiler's unstable traits.
+/// `impl !Trait`, or name the compiler's unstable items.
 fn is_promise(item: &str) -> bool {
-    let left_out = [" !core::", "::marker::Freeze for ", "::marker::UnsafeUnpin for ", "::TrivialClone for "];
+    let left_out = [
+        " !core::",
+        "::marker::Freeze for ",
+        "::marker::UnsafeUnpin for ",
+        "::TrivialClone for ",
+        "::assert_fields_are_eq(",
+    ];
     !left_out.iter().any(|part| item.contains(part))
 }
