@@ -80,19 +80,23 @@ fn three_way_split_vote_is_resolved_quickly() {
 
 #[test]
 fn grants_after_the_validity_do_not_count_and_are_released() {
-    for delay in [295, 299, 600] {
+    // A TTL of 10 s gives a validity of 9,898 ms.
+    for delay in [9_898, 9_990, 20_000] {
         Harness::new(3).test(async |harness| {
             harness.nodes.iter().for_each(|node| node.delay_replies(ms(delay)));
             // The node timeout is longer than every delay, so only the end of the validity can fail the
             // attempt.
-            let redlock = harness.builder().node_timeout(s(5)).build().unwrap();
-            let error = redlock.lock("x", ms(300)).retry_count(0).await.unwrap_err();
+            let redlock = harness.builder().node_timeout(s(60)).build().unwrap();
+            let watching = async {
+                harness.sleep(9_890).await;
+                assert!(harness.values("x").iter().all(Option::is_some), "{delay}: a node has no key");
+                // Look just before the keys would expire, so that only a release can have removed them.
+                harness.sleep(105).await;
+                harness.assert_free("x");
+            };
+            let (result, ()) = tokio::join!(redlock.lock("x", s(10)).retry_count(0), watching);
+            let error = result.unwrap_err();
             assert!(matches!(error, Error::NoQuorum(_)), "{delay}: {error}");
-            harness.sleep(700).await;
-            // The keys would have expired by now anyway, so also check that every node received a release
-            // after the acquire.
-            assert!(harness.requests().iter().all(|requests| *requests >= 2), "{:?}", harness.requests());
-            harness.assert_free("x");
         });
     }
 }
