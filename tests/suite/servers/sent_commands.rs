@@ -1,5 +1,5 @@
 //! Checks that `docs/servers.md` correctly lists the commands that each lock operation sends to a server. The
-//! test records the commands with `MONITOR`, formats them as a table row, and looks for that row in the page.
+//! test records the commands with `MONITOR`, and compares them with the rows of the page's table.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -22,10 +22,7 @@ async fn release(redlock: &Redlock, lock: Lock) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn commands_sent_to_a_server_match_the_documentation() {
     let servers = Server::start_some(1);
-    if servers[0].lock_commands() != ["SET", "EVALSHA"] {
-        // The page lists the commands for Redis 7.0, and this server's version needs different ones.
-        return;
-    }
+    let [acquire, script] = servers[0].lock_commands();
     let [ours, theirs] = [(); 2].map(|()| manager(&servers).build().unwrap());
     let mut marker_connection = servers[0].connection().unwrap();
     let mut monitor = servers[0].monitor();
@@ -36,8 +33,18 @@ async fn commands_sent_to_a_server_match_the_documentation() {
         monitor.until("so far")
     };
     let assert_documented = |what: &str, names: &[String]| {
-        let row = format!("| {what} | `{}` |", names.join("`, `"));
-        assert!(SERVER_DOCS.contains(&row), "docs/servers.md has no row {row}");
+        let start = format!("| {what} | `");
+        let row = SERVER_DOCS.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix("` |"));
+        let row = row.unwrap_or_else(|| panic!("docs/servers.md has no row for {what}"));
+        // The page lists the commands for Redis 7.0 and later. Redis 6.2 gets `EVAL` instead of `SET` and
+        // `EVALSHA`, and its `MONITOR` does not show `HELLO` and `CLIENT`.
+        let for_this_server = |name| match name {
+            "SET" => Some(acquire),
+            "EVALSHA" => Some(script),
+            "HELLO" | "CLIENT" if script == "EVAL" => None,
+            other => Some(other),
+        };
+        assert_eq!(names, row.split("`, `").filter_map(for_this_server).collect::<Vec<_>>(), "{what}");
     };
     let kinds: [(&str, Kind); 4] = [
         ("a lock and its release", |request| request),
