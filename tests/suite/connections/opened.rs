@@ -54,7 +54,7 @@ async fn open_function_builds_a_lock_manager_only_from_a_valid_list_of_urls(
     let urls: Vec<_> = servers.iter().map(Server::url).collect();
     assert_locking_works(&open(&urls.join(", ")).unwrap(), &servers).await;
     let error = open("redis://a,redis://me:sec/ret@b").unwrap_err();
-    assert!(error.to_string().starts_with("URL 2: invalid URL: a `/`"), "{error}");
+    assert!(error.to_string().starts_with("URL 2: invalid URL: the URL contains a character"), "{error}");
     let twice = open("redis://a,redis://a").unwrap_err();
     assert!(matches!(twice, ConfigError::DuplicateNode { .. }), "{twice}");
 }

@@ -432,7 +432,7 @@ async fn listing_cluster_primaries_as_separate_nodes_is_rejected() {
     }
     let ended = CommandLine::new(&cluster.servers, "run --wait 3 a").script("true").finish();
     assert_eq!(ended.code, 78, "{ended:?}");
-    assert!(ended.err.contains("must be opened as one node"), "{ended:?}");
+    assert!(ended.err.contains("needs standalone servers"), "{ended:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
