@@ -34,7 +34,8 @@ fn short_job_is_not_run_again_within_the_minimum_hold_time() {
         let mut urls: Vec<String> = servers.iter().map(Server::url).collect();
         urls.extend((0..down).map(|_| "redis://127.0.0.1:1".to_owned()));
         let run = |options: &str| {
-            let line = CommandLine::new(&[], &format!("run --no-wait --quiet --at-least 3s {options} x"));
+            let line =
+                CommandLine::new(&[], &format!("run --no-wait --quiet --ttl 30s --at-least 3s {options} x"));
             line.variable("REDLOCK_NODES", &urls.join(",")).script(&job(&shared, code)).finish()
         };
         let first = run("");
@@ -85,7 +86,8 @@ fn verbose_output_says_whether_the_lock_was_kept_or_released() {
 #[test]
 fn minimum_hold_time_applies_to_a_stopped_command_unless_it_never_started() {
     let servers = Server::start_some(3);
-    let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms --at-least 1m x").script("sleep 20");
+    let ended =
+        CommandLine::new(&servers, "run --ttl 30s --at-most 500ms --at-least 1m x").script("sleep 20");
     let ended = ended.finish();
     assert_eq!(
         (ended.code, ended.err.as_str()),
@@ -141,7 +143,10 @@ fn durations_above_max_ttl_are_usage_errors() {
          1m; use a shorter --at-least\n"
     );
     let stderr = refused("--max-ttl 10s --at-least 5s --ttl 20s");
-    assert_eq!(stderr, "redlock: invalid request: a TTL of 20s is too long: the maximum is 10s\n");
+    assert_eq!(
+        stderr,
+        "redlock: invalid request: a TTL of 20s is too long: the maximum is 10s (set by --max-ttl)\n"
+    );
     assert!(everywhere(&servers, "x", None));
 }
 

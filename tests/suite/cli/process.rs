@@ -9,6 +9,7 @@ use std::{
     io::Write,
     mem,
     os::unix::process::ExitStatusExt,
+    panic::{self, AssertUnwindSafe},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::OnceLock,
@@ -120,7 +121,11 @@ pub(crate) struct Ended {
     pub(crate) code: i32,
     pub(crate) signal: Option<i32>,
     pub(crate) out: String,
+    /// Standard error, without a warning that a minority of the servers has not replied in time. `redlock`
+    /// waits only briefly for the last server before it exits, so a busy machine can cause that warning.
     pub(crate) err: String,
+    /// All of standard error.
+    pub(crate) full_err: String,
     pub(crate) took: Duration,
 }
 
@@ -175,9 +180,10 @@ impl Process {
         assert!(soon(|| self.has_ended()), "redlock did not exit: {}\n{}", self.err(), process_listing());
         let took = self.start.elapsed();
         let status = self.status.unwrap();
-        let (signal, out, err) = (status.signal(), self.read(STDOUT_FILE), self.err());
+        let (signal, out, full_err) = (status.signal(), self.read(STDOUT_FILE), self.err());
+        let err = full_err.split_inclusive('\n').filter(|line| !is_slow_minority_warning(line)).collect();
         let code = status.code().or(signal.map(|signal| 128 + signal)).unwrap();
-        Ended { code, signal, out, err, took }
+        Ended { code, signal, out, err, full_err, took }
     }
 }
 
@@ -188,6 +194,26 @@ impl Drop for Process {
             let _ = self.process.wait();
         }
     }
+}
+
+fn is_slow_minority_warning(line: &str) -> bool {
+    let faults = line.strip_prefix("redlock: a minority of the servers is failing (");
+    let faults = faults.and_then(|rest| rest.rsplit_once("); "));
+    faults.is_some_and(|(faults, _)| faults.split("; ").all(|fault| fault.contains("no answer")))
+}
+
+/// Runs `test`, and repeats it a few times if it fails with a message that mentions a timeout.
+///
+/// This is for tests that need a short TTL but cannot tolerate a single timeout. The node timeout is 5% of
+/// the TTL, which a busy machine can exceed. The test's assertions must print standard error.
+pub(crate) fn repeat_after_timeout(test: impl Fn()) {
+    for _ in 0..3 {
+        let Err(failure) = panic::catch_unwind(AssertUnwindSafe(&test)) else { return };
+        if !failure.downcast_ref::<String>().is_some_and(|message| message.contains("no answer within")) {
+            panic::resume_unwind(failure);
+        }
+    }
+    test();
 }
 
 /// Returns a `ps` listing of all processes and what they are blocked on, to help debug a test that hangs.

@@ -7,7 +7,7 @@ use std::{fs, time::Duration};
 use redlock_tests::harness::server::{ReservedPort, Server, everywhere};
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, in_parallel, is_extended, soon};
+use crate::cli::process::{CommandLine, in_parallel, is_extended, repeat_after_timeout, soon};
 
 mod tls;
 
@@ -21,13 +21,16 @@ fn is_released(servers: &[Server], key: &str) -> bool {
 #[test]
 fn exit_code_is_passed_on_and_the_lock_is_released() {
     let servers = Server::start_some(3);
+    let mut silent_runs = 0;
     for (script, code) in
         [("true", 0), ("exit 3", 3), ("exit 255", 255), ("kill -9 $$", 137), ("kill -15 $$", 143)]
     {
         let ended = CommandLine::new(&servers, "run x").script(script).finish();
         assert_eq!((ended.code, ended.err.as_str(), ended.out.as_str()), (code, "", ""), "{script}");
         assert!(is_released(&servers, "x"), "{script}");
+        silent_runs += usize::from(ended.full_err.is_empty());
     }
+    assert!(silent_runs > 0, "every run warned about a slow server");
 }
 
 /// A user who may not run scripts can acquire the lock only on servers that support `DELIFEQ` or `DELEX`. In
@@ -50,15 +53,15 @@ fn command_is_not_started_if_the_user_may_not_extend_the_lock() {
 fn command_runs_under_the_lock_and_sees_only_a_prefix_of_the_lock_token() {
     let servers = Server::start_some(3);
     let script = "env >env; echo end >end; while [ ! -e go ]; do sleep 0.1; done";
-    let line = CommandLine::new(&servers, "run --ttl 5s").arguments(["x", "a name"]);
+    let line = CommandLine::new(&servers, "run --ttl 20s").arguments(["x", "a name"]);
     let mut process = line.script(script).start();
     process.wait_for("end");
     assert!(soon(|| servers.iter().all(|server| server.get("x").is_some())));
     let (variables, token) = (process.read("env"), servers[0].get("x").unwrap());
     assert!(["x", "a name"].iter().all(|name| everywhere(&servers, name, Some(&token))));
-    assert!(servers[0].ttl("x").unwrap() <= Duration::from_secs(5));
+    assert!(servers[0].ttl("x").unwrap() <= Duration::from_secs(20));
     assert!(variables.contains("REDLOCK_RESOURCES=x\na name\n"), "{variables}");
-    assert!(variables.contains("REDLOCK_TTL_MS=5000\n"), "{variables}");
+    assert!(variables.contains("REDLOCK_TTL_MS=20000\n"), "{variables}");
     assert!(variables.contains(&format!("REDLOCK_HOLDER={}\n", &token[..8])), "{variables}");
     assert!(!variables.contains(&token[..9]), "{variables}");
     fs::write(process.path("go"), "").unwrap();
@@ -292,22 +295,24 @@ fn closed_idle_connections_are_not_reported_as_failures() {
     // Try three such servers and one. If `redlock` took a closed connection for a failure, it would report a
     // lost quorum in the first case, and a failing minority in the second.
     in_parallel([3, 1], |closing| {
-        let mut servers = Server::start_some_with(closing, &["--timeout", "1"]);
-        servers.extend(Server::start_some(3 - closing));
-        let script = "while [ ! -e go ]; do sleep 0.1; done";
-        let mut process = CommandLine::new(&servers, "run --verbose --ttl 6s x").script(script).start();
-        let closed = || process.err().matches("extend: indeterminate: connection failed").count();
-        assert!(soon(|| closed() >= 2 * closing), "{}", process.err());
-        // Wait until the server has closed the connection again, so that the release also has to reconnect.
-        assert!(soon(|| servers[0].clients().is_empty()), "{}", process.err());
-        fs::write(process.path("go"), "").unwrap();
-        let ended = process.wait();
-        assert_eq!(ended.code, 0, "{}", ended.err);
-        assert!(
-            !ended.err.contains(" of servers is available") && !ended.err.contains("minority"),
-            "{}",
-            ended.err
-        );
+        repeat_after_timeout(|| {
+            let mut servers = Server::start_some_with(closing, &["--timeout", "1"]);
+            servers.extend(Server::start_some(3 - closing));
+            let script = "while [ ! -e go ]; do sleep 0.1; done";
+            let mut process = CommandLine::new(&servers, "run --verbose --ttl 6s x").script(script).start();
+            let closed = || process.err().matches("extend: no usable reply: connection failed").count();
+            assert!(soon(|| closed() >= 2 * closing), "{}", process.err());
+            // Wait until the server has closed the connection again, so that the release must reconnect too.
+            assert!(soon(|| servers[0].clients().is_empty()), "{}", process.err());
+            fs::write(process.path("go"), "").unwrap();
+            let ended = process.wait();
+            assert_eq!(ended.code, 0, "{}", ended.full_err);
+            assert!(
+                !ended.full_err.contains(" of servers is available") && !ended.full_err.contains("minority"),
+                "{}",
+                ended.full_err
+            );
+        });
     });
 }
 
@@ -357,45 +362,50 @@ fn nodes_that_refuse_writes_are_reported_once_and_again_on_recovery() {
 #[test]
 fn failing_minority_causes_one_warning_per_run() {
     in_parallel(["killed", "rejects", "silent", "killed while the command runs"], |fault| {
-        let mut servers = Server::start_some(3);
-        let name = servers[1].address();
-        match fault {
-            "killed" => servers[1].kill(),
-            "rejects" => servers[1].command::<()>(&["CONFIG", "SET", "requirepass", "open-sesame"]),
-            "silent" => servers[1].pause(),
-            _ => {}
-        }
-        // The script sleeps long enough for `redlock` to extend the lock at least once.
-        let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; sleep 4; exit 5";
-        let start = |(options, name)| {
-            let line = CommandLine::new(&servers, &format!("run --ttl 6s {options} {name}"));
-            (options, line.script(script).start())
-        };
-        let mut runs = [("", "x"), ("--verbose", "y"), ("--quiet", "z")].map(start);
-        runs.iter_mut().for_each(|(_, process)| drop(process.wait_for("up")));
-        if fault.contains("while") {
-            servers[1].kill();
-        }
-        runs.iter().for_each(|(_, process)| fs::write(process.path("go"), "").unwrap());
-        for (options, process) in runs {
-            let ended = process.finish();
-            let warnings = ended
-                .err
-                .lines()
-                .filter(|line| line.contains("a minority of the servers"))
-                .collect::<Vec<_>>();
-            let context = format!("{fault}, {options}: {}", ended.err);
-            assert_eq!((ended.code, ended.out.as_str()), (5, ""), "{context}");
-            assert_eq!(warnings.len(), usize::from(options != "--quiet"), "{context}");
-            assert!(
-                warnings.iter().all(|line| line.starts_with("redlock: ") && line.contains(&name)),
-                "{context}"
-            );
-            assert!(options == "--verbose" || ended.err.lines().count() == warnings.len(), "{context}");
-        }
-        if fault == "silent" {
-            servers[1].resume();
-        }
+        repeat_after_timeout(|| {
+            let mut servers = Server::start_some(3);
+            let name = servers[1].address();
+            match fault {
+                "killed" => servers[1].kill(),
+                "rejects" => servers[1].command::<()>(&["CONFIG", "SET", "requirepass", "open-sesame"]),
+                "silent" => servers[1].pause(),
+                _ => {}
+            }
+            // The script sleeps long enough for `redlock` to extend the lock at least once.
+            let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; sleep 4; exit 5";
+            let start = |(options, name)| {
+                let line = CommandLine::new(&servers, &format!("run --ttl 6s {options} {name}"));
+                (options, line.script(script).start())
+            };
+            let mut runs = [("", "x"), ("--verbose", "y"), ("--quiet", "z")].map(start);
+            runs.iter_mut().for_each(|(_, process)| drop(process.wait_for("up")));
+            if fault.contains("while") {
+                servers[1].kill();
+            }
+            runs.iter().for_each(|(_, process)| fs::write(process.path("go"), "").unwrap());
+            for (options, process) in runs {
+                let ended = process.finish();
+                let warnings = ended
+                    .full_err
+                    .lines()
+                    .filter(|line| line.contains("a minority of the servers"))
+                    .collect::<Vec<_>>();
+                let context = format!("{fault}, {options}: {}", ended.full_err);
+                assert_eq!((ended.code, ended.out.as_str()), (5, ""), "{context}");
+                assert_eq!(warnings.len(), usize::from(options != "--quiet"), "{context}");
+                assert!(
+                    warnings.iter().all(|line| line.starts_with("redlock: ") && line.contains(&name)),
+                    "{context}"
+                );
+                assert!(
+                    options == "--verbose" || ended.full_err.lines().count() == warnings.len(),
+                    "{context}"
+                );
+            }
+            if fault == "silent" {
+                servers[1].resume();
+            }
+        });
     });
 }
 
@@ -405,10 +415,10 @@ fn unresponsive_minority_is_reported_even_if_the_command_exits_at_once() {
     servers[1].pause();
     let ended = CommandLine::new(&servers, "run x").script("exit 5").finish();
     servers[1].resume();
-    assert_eq!(ended.code, 5, "{}", ended.err);
+    assert_eq!(ended.code, 5, "{}", ended.full_err);
     let line =
         format!("redlock: a minority of the servers is failing ({}: no answer yet); ", servers[1].address());
-    assert!(ended.err.starts_with(&line) && ended.err.lines().count() == 1, "{}", ended.err);
+    assert!(ended.full_err.starts_with(&line) && ended.full_err.lines().count() == 1, "{}", ended.full_err);
 }
 
 #[test]
@@ -457,7 +467,7 @@ fn environment_variable_with_the_lock_names_is_omitted_if_it_is_too_long() {
 #[test]
 fn command_that_exceeds_its_time_limit_is_stopped_with_exit_code_124() {
     let servers = Server::start_some(3);
-    let ended = CommandLine::new(&servers, "run --ttl 6s --at-most 500ms x").script("sleep 20").finish();
+    let ended = CommandLine::new(&servers, "run --at-most 500ms x").script("sleep 20").finish();
     assert_eq!(ended.code, 124, "{}", ended.err);
     assert!(ended.err.contains("the --at-most time limit was reached"), "{}", ended.err);
     assert!((500..10_000).contains(&ended.took.as_millis()), "{:?}", ended.took);

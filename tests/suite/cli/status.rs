@@ -59,10 +59,10 @@ fn holder_is_reported_for_each_node_and_for_the_majority() {
     assert_eq!(ended.code, 75, "{ended:?}");
     assert!(ended.out.contains(&format!("  {}: no usable reply: ", servers[2].address())), "{}", ended.out);
     servers[1].pause();
-    let ended = status_with_timeout("300ms", &servers, "x");
+    let ended = status_with_timeout("900ms", &servers, "x");
     assert_eq!(ended.code, 69, "{ended:?}");
     assert!(ended.out.contains("no quorum: 1 of 3 servers answered"), "{}", ended.out);
-    assert!(ended.out.contains("no answer within 300 ms"), "{}", ended.out);
+    assert!(ended.out.contains("no answer within 900 ms"), "{}", ended.out);
 }
 
 #[test]

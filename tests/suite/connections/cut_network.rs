@@ -45,9 +45,9 @@ impl Client {
         format!("{label}:{:?}", self.adapter)
     }
 
-    async fn acquire(&self, name: &str, token: u32) -> Result<(), BackendErrorKind> {
+    async fn acquire(&self, name: &str, token: u32, timeout: Duration) -> Result<(), BackendErrorKind> {
         let token: Token = format!("{token:032x}").parse().unwrap();
-        let acquired = self.direct_node.acquire(Acquire::new(&name.into(), &token, TTL, TIMEOUT)).await;
+        let acquired = self.direct_node.acquire(Acquire::new(&name.into(), &token, TTL, timeout)).await;
         acquired.map(drop).map_err(|error| error.kind())
     }
 
@@ -60,7 +60,7 @@ impl Client {
     /// Sends some first requests, so that the connections are already open when the partition begins.
     async fn warm_up(&self) {
         drop(self.lock("warm").await.unlock().await);
-        self.acquire(&self.name("bare-before"), 0).await.unwrap();
+        self.acquire(&self.name("bare-before"), 0, SOON).await.unwrap();
     }
 
     /// Repeatedly acquires locks on the reachable majority and sends acquire requests directly to the
@@ -69,7 +69,7 @@ impl Client {
         let mut first_lost = None;
         for number in 1.. {
             let lock = self.lock(&format!("cut-{number}")).await;
-            let result = self.acquire(&self.name(&format!("bare-{number}")), number).await;
+            let result = self.acquire(&self.name(&format!("bare-{number}")), number, TIMEOUT).await;
             assert_eq!(result, Err(BackendErrorKind::Indeterminate), "{:?}", self.adapter);
             match number % 3 {
                 0 => drop(lock),

@@ -64,7 +64,7 @@ async fn services() -> Vec<Service> {
 
 fn manager(adapter: Adapter, services: &[Service]) -> Redlock {
     let nodes = services.iter().map(|service| service.address.url());
-    adapter.manager_of(nodes).node_timeout(2 * RETRY_INTERVAL).build().expect("the list of nodes is valid")
+    adapter.manager_of(nodes).node_timeout(4 * RETRY_INTERVAL).build().expect("the list of nodes is valid")
 }
 
 /// Tries to acquire `key` until it succeeds, releases the lock, and returns the number of attempts.

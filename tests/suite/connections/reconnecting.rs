@@ -304,16 +304,17 @@ const TASKS: usize = 1_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_attempt_gets_extra_time_to_connect_over_a_slow_network() {
-    for adapter in ADAPTERS {
+    join_all(ADAPTERS.map(async |adapter| {
         let servers = Server::start_some(3);
         let proxies: Vec<_> = servers.iter().map(proxy_to).collect();
-        proxies.iter().for_each(|proxy| proxy.delay_replies(Duration::from_millis(300)));
+        proxies.iter().for_each(|proxy| proxy.delay_replies(Duration::from_millis(600)));
         let redlock = adapter.manager_of(proxies.iter().map(|proxy| proxy.url())).build().unwrap();
-        // With this TTL, the node timeout is normally 500 ms, which is too short for the handshake plus the
+        // With this TTL, the node timeout is normally 1 s, which is too short for the handshake plus the
         // request.
-        let lock = redlock.try_lock("a", Duration::from_secs(10)).await;
+        let lock = redlock.try_lock("a", Duration::from_secs(20)).await;
         assert!(lock.is_ok(), "{adapter:?}: {lock:?}");
-    }
+    }))
+    .await;
 }
 
 /// A slow connection attempt must continue in the background after requests stop waiting for it. Starting

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use redlock_redis_rs::{
     Acquire, AcquireReply, BackendError, BackendErrorKind, LockBackend, RedisBackend, Redlock, Token,
     TokioRuntime, UnlockOutcome,
@@ -29,7 +30,7 @@ const SOON: Duration = Duration::from_secs(10);
 /// retry, which can add up to more than 10 s on a slow machine.
 const NODE_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long the cluster client waits for a reply before it sends the command again.
-const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
 fn manager_of(node: impl LockBackend) -> Redlock {
@@ -91,7 +92,7 @@ fn dropped_replies(proxies: &[Proxy]) -> usize {
 /// already deleted the key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acquire_resent_by_a_cluster_client_succeeds_without_extending_the_ttl() {
-    for retries in [None, Some(3)] {
+    join_all([None, Some(3)].map(async |retries| {
         let (cluster, proxies) = Cluster::start_behind_proxies(3, &[]);
         let client =
             ClusterClientBuilder::new(proxies.iter().map(Proxy::url)).response_timeout(RESPONSE_TIMEOUT);
@@ -147,7 +148,8 @@ async fn acquire_resent_by_a_cluster_client_succeeds_without_extending_the_ttl()
         );
         assert_eq!(cluster.get("a"), None);
         background_traffic.abort();
-    }
+    }))
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use redlock_core::{
     AcquireReply, BackendErrorKind, Error, LockBackend, Release, ReleaseReply, Resources, UnlockOutcome,
 };
@@ -107,14 +108,18 @@ async fn lock_is_acquired_in_one_attempt_despite_a_lost_reply(#[values(RedisRs, 
 async fn stalled_connection_times_out_and_leaves_no_stale_keys(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let proxy = proxy_to(&server);
-    let redlock = adapter.manager_of([proxy.url()]).node_timeout(3 * SHORT).build().unwrap();
+    let redlock = adapter.manager_of([proxy.url()]).node_timeout(8 * SHORT).build().unwrap();
     redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
     proxy.hold();
     let start = Instant::now();
-    for number in 0..5 {
-        let failed = redlock.try_lock(format!("key {number}"), TTL).await.unwrap_err();
-        assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
-        assert!(failed.to_string().contains("no answer within 300 ms"), "{failed}");
+    // The second batch is sent on a connection on which requests have already timed out.
+    for batch in [0..3, 3..5] {
+        let attempts = batch.map(|number| redlock.try_lock(format!("key {number}"), TTL).into_future());
+        for attempt in join_all(attempts).await {
+            let failed = attempt.unwrap_err();
+            assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+            assert!(failed.to_string().contains("no answer within 800 ms"), "{failed}");
+        }
     }
     assert!(start.elapsed() < 5 * MAX_DELAY, "{:?}", start.elapsed());
     proxy.release();

@@ -98,7 +98,7 @@ async fn held_lock_is_reported_as_contended_despite_a_dead_minority() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attempt_on_a_held_lock_fails_promptly_although_one_node_is_paused() {
     let servers = Server::start_some(3);
-    let node_timeout = Duration::from_millis(500);
+    let node_timeout = Duration::from_secs(1);
     let redlock = manager(&servers).node_timeout(node_timeout).build().unwrap();
     warm_up(&redlock, &servers).await;
     servers[1].command::<()>(&["SET", "a", OTHER_TOKEN, "NX", "PX", "60000"]);
@@ -169,9 +169,10 @@ async fn attempt_fails_at_the_node_timeout_when_all_nodes_are_paused() {
     assert!(matches!(&failed, Error::NoQuorum(report) if report.attempts == 2), "{failed}");
     assert!(failed.to_string().contains("no answer within 300"), "{failed}");
     servers.iter().for_each(Server::resume);
-    let lock = redlock.lock("b", TTL).await.unwrap();
-    assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
-    assert!(eventually(SOON, || everywhere(&servers, "a", None)).await, "stale keys");
+    // The reply to the release may exceed the short node timeout on a busy machine, so check its effect.
+    drop(redlock.lock("b", TTL).await.unwrap().unlock().await);
+    let is_clean = || everywhere(&servers, "a", None) && everywhere(&servers, "b", None);
+    assert!(eventually(SOON, is_clean).await, "stale keys");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

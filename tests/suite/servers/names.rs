@@ -53,7 +53,7 @@ async fn key_is_the_optional_prefix_followed_by_the_resource_name() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_remain_for_the_minimum_hold_time_after_the_manager_is_dropped() {
     let servers = Server::start_some(3);
-    let redlock = manager(&servers).build().unwrap();
+    let redlock = manager(&servers).node_timeout(SOON).build().unwrap();
     let lock = redlock.lock("a", Duration::from_secs(5)).min_hold(TTL).await.unwrap();
     let token = lock.token().as_str().to_owned();
     assert!(matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. }));

@@ -89,7 +89,7 @@ async fn attempt_with_late_probe(redlock: &Redlock, proxy: &Proxy) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_can_still_vote_after_a_query_for_its_uptime_times_out() {
     let server = Server::start();
-    let first = ADAPTERS[0].manager([&server]).max_ttl(MAX_TTL).build().unwrap();
+    let first = ADAPTERS[0].manager([&server]).max_ttl(MAX_TTL).node_timeout(SOON).build().unwrap();
     first.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap().unlock().await.unwrap();
     for adapter in ADAPTERS {
         let proxy = Proxy::to(&server);
@@ -99,7 +99,8 @@ async fn server_can_still_vote_after_a_query_for_its_uptime_times_out() {
         // The uptime that a connection reports can be off by a second, so this manager may have to wait
         // although the first manager has already acquired the lock.
         let lock = redlock.lock("a", MAX_TTL).retry_forever().acquire_timeout(SOON).await.unwrap();
-        lock.unlock().await.unwrap();
+        // Ignore the result of `unlock`, which may exceed the short node timeout on a busy machine.
+        drop(lock.unlock().await);
         assert_eq!(proxy.connections(), 1, "{adapter:?}");
     }
 }

@@ -194,7 +194,7 @@ async fn waiting_for_an_exclusive_lock_never_touches_reader_keys() {
 async fn shared_locks_and_locks_with_a_minimum_hold_time_survive_a_rolling_restart() {
     let ttl = Duration::from_secs(3);
     let mut servers = Server::start_some(3);
-    let redlock = |adapter: Adapter| adapter.manager(&servers).build().unwrap();
+    let redlock = |adapter: Adapter| adapter.manager(&servers).node_timeout(ttl / 3).build().unwrap();
     let mut kept = Vec::new();
     for adapter in ADAPTERS {
         let job = format!("job of {adapter:?}");
