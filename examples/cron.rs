@@ -60,10 +60,10 @@ impl Schedule {
     async fn run<Fut>(
         &self,
         redlock: &Redlock,
-        wall_clock: impl Fn() -> Duration,
-        job: impl Fn(u64, Lease) -> Fut,
+        wall_clock: impl Fn() -> Duration + Send + Sync,
+        job: impl Fn(u64, Lease) -> Fut + Send,
     ) where
-        Fut: Future<Output = ()>,
+        Fut: Future<Output = ()> + Send,
     {
         let mut last_tick = 0;
         loop {

@@ -264,7 +264,7 @@ pub use self::requests::{
 ///
 /// A request must therefore not hold anything that panics once its runtime has shut down. Tokio's `sleep` and
 /// `timeout` do panic then. Use [`Runtime::sleep`](crate::Runtime::sleep) of `TokioRuntime` instead, which
-/// moves with the request. Channels work on every runtime.
+/// keeps working after the shutdown. Channels work on every runtime.
 ///
 /// # Queues and pools
 ///

@@ -136,7 +136,7 @@ fn report_leads_with_the_faults_that_other_checks_depend_on() {
             conformance::check(&backend, &harness.runtime).await.unwrap_err()
         });
         let report = violations.to_string();
-        assert!(report.contains("may be consequences"), "{report}");
+        assert!(report.contains("possibly as a result"), "{report}");
         assert!(violations.iter().all(|violation| report.contains(violation.check())), "{report}");
         let blamed = violations.iter().take_while(|violation| report.contains(&violation.to_string()));
         blamed.map(Violation::clause).collect::<Vec<_>>()

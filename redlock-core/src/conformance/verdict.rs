@@ -92,8 +92,8 @@ impl Clause {
                  expire."
             }
             Self::ExtendNeverShortens => {
-                "An extension must make each key expire after the requested TTL, counted from now. A key \
-                 that would expire later than that must keep its expiry time."
+                "An extension must never make a key expire sooner. Set each key's expiry to its current \
+                 expiry or to the requested TTL from now, whichever is later."
             }
             Self::InOrder => {
                 "Requests for the same key must take effect in the order in which they were first polled, \
@@ -286,7 +286,10 @@ impl fmt::Display for Violations {
         for cause in causes {
             write!(f, "\n\n{cause}")?;
         }
-        write!(f, "\n\nThe other failures may be consequences. Fix the above, and run the suite again:")?;
+        write!(
+            f,
+            "\n\nFix the above, and run the suite again. These checks also failed, possibly as a result:"
+        )?;
         others.iter().try_for_each(|other| write!(f, "\n  * {}", other.check))
     }
 }

@@ -1,7 +1,7 @@
 //! Collects what a call has found out about its lock, and decides which error the call returns.
 //!
-//! The last attempt alone often gives the wrong error. It may have collided with a competitor's attempt, or the
-//! call's deadline may have cut it short. [`Evidence::into_error`] considers the whole call.
+//! The last attempt alone often gives the wrong error. It may have collided with a competitor's attempt, or
+//! the call's deadline may have cut it short. [`Evidence::into_error`] considers the whole call.
 
 use crate::{
     error::{

@@ -96,7 +96,7 @@ fn closure_is_not_called_if_the_lock_expires_right_after_it_was_acquired() {
         let runtime = StallsOnSpawn(harness.runtime.clone(), AtomicBool::new(false));
         let redlock = Redlock::builder(runtime).nodes(harness.nodes.clone()).build().unwrap();
         let was_called = Cell::new(false);
-        let result = redlock.using("x", TTL, |_| ready(was_called.set(true))).await;
+        let result = redlock.using("x", TTL, |_| ready(was_called.replace(true))).await;
         assert!(!was_called.get());
         assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
     });

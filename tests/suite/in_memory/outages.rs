@@ -1,5 +1,5 @@
-//! Tests that a failed call returns the right error, promptly and with few requests, while a server is down or
-//! hung, or competitors have keys on some of the servers.
+//! Tests that a failed call returns the right error, promptly and with few requests, while a server is down
+//! or hung, or competitors have keys on some of the servers.
 
 use futures_util::future::{join, join_all};
 use redlock_core::{
