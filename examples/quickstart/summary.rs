@@ -42,7 +42,7 @@ impl Summary<'_> {
     /// it was down.
     fn chart(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let end = self.holds.iter().map(|hold| hold.span.to).max().unwrap_or_default();
-        writeln!(f, "Timeline  (# the worker holds the lock, - the server is up, x the server is down)")?;
+        writeln!(f, "Timeline  (# the worker holds the lock, - the server replies, x its requests fail)")?;
         for (worker, name) in self.workers.iter().enumerate() {
             let spans = self.holds.iter().filter(|hold| hold.worker == worker).map(|hold| hold.span);
             writeln!(f, "{name}  {}", worker_row(&spans.collect::<Vec<_>>(), end))?;
