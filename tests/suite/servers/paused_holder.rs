@@ -1,14 +1,24 @@
 //! Tests that the closure of `using` does not resume in a process that was stopped for longer than the TTL.
 //! The test starts itself as a child process, which holds the lock and is stopped with SIGSTOP.
 
-use std::{env, process::Stdio, thread, time::Duration};
+use std::{
+    env,
+    future::poll_fn,
+    io::{Read as _, Write as _},
+    mem,
+    net::TcpStream,
+    process::Stdio,
+    task::Poll,
+    thread,
+    time::Duration,
+};
 
 use redlock_core::Error;
 use redlock_tests::harness::server::{Server, manager};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     process::Command,
     time::timeout,
 };
@@ -49,12 +59,20 @@ async fn closure_writes_nothing_after_its_stopped_process_resumes() {
 
 /// Under the lock, sends a query to the store, waits for the reply, and then writes to the store.
 async fn hold_lock_and_write(store: &str, url: &str) {
-    let mut store = TcpStream::connect(store).await.unwrap();
+    let mut store = TcpStream::connect(store).unwrap();
+    store.set_nonblocking(true).unwrap();
     let redlock = redlock_redis_rs::builder([url]).unwrap().node_timeout(TTL).build().unwrap();
     let job = redlock.using("x", TTL, async |_| {
-        store.write_u8(1).await.unwrap();
-        store.read_u8().await.unwrap();
-        store.write_u8(2).await.unwrap();
+        store.write_all(&[1]).unwrap();
+        // Read the socket directly at every later poll. After SIGCONT, tokio can fire its timers before it
+        // notices a readable socket. The closure would then stay pending even if `using` did not check.
+        let mut has_yielded = false;
+        poll_fn(|_| {
+            let has_reply = mem::replace(&mut has_yielded, true) && store.read_exact(&mut [0]).is_ok();
+            if has_reply { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+        store.write_all(&[2]).unwrap();
     });
     let result = job.acquire_timeout(SOON).await;
     assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
