@@ -220,7 +220,7 @@ impl Client {
     /// Returns the state of a lock whose unlock is about to begin.
     fn ending(&self, hold: usize, is_valid: bool) -> Ending {
         let next_holder = self.world.checks().next_holder(hold);
-        Ending { is_valid, next_holder: next_holder.filter(|_| !self.world.rules.assumptions_broken) }
+        Ending { is_valid, next_holder: next_holder.filter(|_| !self.world.rules().assumptions_broken) }
     }
 
     /// Checks that `Released` is reported only for a lock that was held until its unlock began.
