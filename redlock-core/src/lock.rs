@@ -22,7 +22,7 @@ use crate::{
     },
     queue::Ticket,
     resources::Resources,
-    round::{SuccessfulRound, annotation, held, nodes::Nodes},
+    round::{SuccessfulRound, annotation, held, nodes::Nodes, transfer},
     rules::drift::Ttl,
     runtime::box_cold,
     telemetry::{Call, CallKind, Loss, Outcome},
@@ -482,8 +482,9 @@ impl Lock {
     ///
     /// The lock's leases in this process become invalid immediately.
     ///
-    /// The transfer covers only the servers that have confirmed the lock. If a request to another server is
-    /// still unanswered, any keys that the request creates are removed in the background.
+    /// A slow server may not have replied yet. If that server grants the lock within the node timeout, the
+    /// transfer includes its keys, so that `from_parts` can succeed even if another server fails. Keys that
+    /// are written too late for the transfer are removed in the background.
     #[must_use]
     pub fn into_parts(mut self) -> LockParts {
         self.release_on_drop = false;
@@ -491,10 +492,7 @@ impl Lock {
         let LeaseState { nodes, claim, .. } = &*self.state;
         self.state.end();
         drop(self.state.take_ticket());
-        // A request that a node has not answered may still write the keys. The process that takes the lock
-        // over cannot know about such requests, so this process releases the keys on those nodes.
-        let unsettled = (0..nodes.len()).filter(|node| claim.ledger.is_write_uncertain(*node)).collect();
-        drop(nodes.release_from(claim, unsettled));
+        transfer::settle_writes(nodes, claim);
         let now = nodes.now();
         let left = self.until.as_ref().map(|until| until.remaining(now)).unwrap_or_default();
         LockParts {

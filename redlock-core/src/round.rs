@@ -37,7 +37,9 @@ pub(crate) mod reaper;
 pub(crate) mod request;
 pub(crate) mod rollback;
 pub(crate) mod takeover;
+pub(crate) mod transfer;
 pub(crate) mod votes;
+mod voting;
 
 /// One attempt to acquire a lock.
 ///

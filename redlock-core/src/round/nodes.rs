@@ -153,7 +153,7 @@ impl Nodes {
         &self.settings
     }
 
-    /// Returns the rules, such as the restart guard, that decide whether a node may vote on new locks.
+    /// Returns the rules, such as the restart guard, that decide whether a node may vote.
     pub(crate) fn admission(&self) -> &Admission {
         &self.settings.admission
     }

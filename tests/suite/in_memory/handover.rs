@@ -90,6 +90,52 @@ fn acquire_request_still_in_flight_during_a_transfer_does_not_leave_a_key_behind
     });
 }
 
+/// Node 2 is the slowest, so its grant is still on its way when the sender calls `into_parts`.
+#[test]
+fn transfer_directly_after_locking_survives_the_failure_of_any_one_node() {
+    let kinds = [(false, false), (true, false), (false, true)];
+    for ((shared, fenced), failed) in kinds.into_iter().flat_map(|kind| [0, 1, 2].map(|node| (kind, node))) {
+        for delay in [ms(2), ms(300)] {
+            Harness::new(3).test(async |harness| {
+                harness.nodes[2].delay_requests(delay);
+                let request = harness.redlock().lock("x", s(60));
+                let request = if shared { request.shared() } else { request };
+                let parts = if fenced { request.fenced() } else { request }.await.unwrap().into_parts();
+                harness.sleep(1_000).await;
+                harness.nodes[failed].shut_down();
+                let lock = harness.redlock().from_parts(&parts).await;
+                assert!(lock.is_ok(), "shared {shared}, fenced {fenced}, node {failed}, {delay:?}: {lock:?}");
+            });
+        }
+    }
+}
+
+#[test]
+fn transfer_that_is_never_received_does_not_prolong_the_lock() {
+    Harness::new(3).test(async |harness| {
+        harness.nodes[2].delay_replies(ms(300));
+        let _parts = harness.redlock().lock("x", s(10)).await.unwrap().into_parts();
+        harness.sleep(9_990).await;
+        assert!(harness.values("x").iter().all(Option::is_some));
+        harness.sleep(11).await;
+        harness.assert_free("x");
+    });
+}
+
+/// Node 2 executes the acquire request only after the sender's timeout.
+#[test]
+fn write_that_times_out_after_a_transfer_is_released() {
+    Harness::new(3).test(async |harness| {
+        harness.nodes[2].stop();
+        let parts = harness.redlock().lock("x", s(60)).await.unwrap().into_parts();
+        harness.sleep(3_000).await;
+        harness.nodes[2].resume();
+        harness.sleep(3_000).await;
+        let token = Some(parts.token.as_str().to_owned());
+        assert_eq!(harness.values("x"), [token.clone(), token, None]);
+    });
+}
+
 /// The sender never receives node 2's reply to the acquire, and only learns from an extension that the node
 /// has the key. The sender must leave that key in place, because the receiver needs it for a quorum.
 #[test]

@@ -12,18 +12,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
-use redlock_redis_rs::{BackendErrorKind, Error, LockBackend, RedisBackend, Redlock};
+use futures_util::future::{FutureExt as _, join_all};
+use redlock_redis_rs::{BackendErrorKind, Error, KeepAlive, LockBackend, RedisBackend, Redlock};
 use redlock_tests::{
     harness::adapter::Adapter,
     harness::fake::{self, Fake},
     harness::proxy::Proxy,
     harness::server::{Server, eventually, everywhere},
 };
+use tokio::runtime::Builder;
 
 /// The longest TTL, and therefore the time for which a restarted server cannot vote. It has to be a few
 /// seconds, because servers report their uptime in whole seconds and may overstate it by up to one.
 const MAX_TTL: Duration = Duration::from_secs(3);
+/// The TTL and `max_ttl` of locks that must survive restarts, which can take a while on a busy machine.
+const HELD_TTL: Duration = Duration::from_secs(8);
+/// The time that the manual adds to `max_ttl` for each step of a rolling restart.
+const UPTIME_MARGIN: Duration = Duration::from_secs(2);
 const SOON: Duration = Duration::from_secs(10);
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
@@ -73,6 +78,67 @@ async fn restarted_servers_cannot_vote_until_max_ttl_has_passed() {
         lock.unlock().await.unwrap();
     });
     join_all(locks).await;
+}
+
+/// Returns a lock of each adapter that is on all servers and is kept alive.
+async fn kept_locks(servers: &[Server], max_ttl: Duration) -> Vec<KeepAlive> {
+    join_all(ADAPTERS.map(async |adapter| {
+        let redlock = adapter.manager(servers).max_ttl(max_ttl).node_timeout(SOON / 10).build().unwrap();
+        // The guard also applies to the first start, and a server needs a vote before it can renew it.
+        wait_for_uptime(servers, max_ttl + UPTIME_MARGIN).await;
+        redlock.lock(format!("{adapter:?}"), max_ttl).await.unwrap().keep_alive()
+    }))
+    .await
+}
+
+async fn wait_for_uptime(servers: &[Server], uptime: Duration) {
+    let has_run = |server: &Server| server.info("server", "uptime_in_seconds") >= uptime.as_secs_f64();
+    assert!(eventually(uptime + SOON, || servers.iter().all(has_run)).await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn held_lock_survives_if_all_servers_restart_with_their_data() {
+    let mut servers = [(); 3].map(|()| Server::start_durable());
+    let locks = kept_locks(&servers, HELD_TTL).await;
+    servers.iter_mut().for_each(Server::restart);
+    // Every vote from before the restart has run out by then, so the locks need renewed votes.
+    wait_for_uptime(&servers, HELD_TTL + UPTIME_MARGIN).await;
+    assert!(locks.iter().all(|lock| lock.is_valid()), "{locks:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn held_lock_survives_a_rolling_restart_of_empty_servers() {
+    let mut servers = Server::start_some(3);
+    let locks = kept_locks(&servers, HELD_TTL).await;
+    for next in 0..servers.len() {
+        servers[next].restart_empty();
+        wait_for_uptime(&servers, HELD_TTL + UPTIME_MARGIN).await;
+        assert!(locks.iter().all(|lock| lock.is_valid()), "after server {next}: {locks:?}");
+    }
+}
+
+/// Each runtime has its own connection. The idle runtime has not noticed the restart, so the uptime that it
+/// knows must not be applied to a reply from the other runtime's connection.
+#[test]
+fn restarted_server_cannot_vote_for_a_call_that_moves_to_another_runtime() {
+    let [first, idle] = [(); 2].map(|()| Builder::new_current_thread().enable_all().build().unwrap());
+    let mut server = Server::start();
+    let redlock = ADAPTERS[0].manager([&server]).max_ttl(MAX_TTL).node_timeout(SOON).build().unwrap();
+    idle.block_on(redlock.lock("a", MAX_TTL).retry_forever().into_future()).unwrap().forget();
+    server.restart_empty();
+    let restarted = Instant::now();
+    // The first attempt opens the connection, so that the next attempt needs only one poll to be sent.
+    drop(first.block_on(redlock.try_lock("b", MAX_TTL).into_future()));
+    let mut call = redlock.try_lock("a", MAX_TTL).into_future();
+    let result = first.block_on(async {
+        let early = (&mut call).now_or_never();
+        assert!(early.is_none() && eventually(SOON, || server.get("a").is_some()).await);
+        // Replies arrive in order, so the reply to `call` has arrived when this attempt ends.
+        drop(redlock.try_lock("c", MAX_TTL).await);
+        let _on_idle = idle.enter();
+        (&mut call).now_or_never()
+    });
+    assert!(!matches!(result, Some(Ok(_))) || restarted.elapsed() >= MAX_TTL, "{result:?}");
 }
 
 /// Makes five concurrent attempts while the proxy delays all traffic for 90% of the node timeout. A probe may

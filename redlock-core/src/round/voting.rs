@@ -1,0 +1,73 @@
+//! Applies the admission rules, such as the restart guard, to one node's grant.
+//!
+//! `rules/admission.rs` makes the decision, and this module supplies the facts and records the vote. Each
+//! grant is judged when it arrives, and not when a round counts it. A round does not see the replies that
+//! arrive after its quorum, so a slow node would otherwise never have a vote to renew.
+
+use std::time::{Duration, Instant};
+
+use crate::{
+    backend::{BackendError, BackendErrorKind},
+    round::{
+        node::Node,
+        request::{Action, Request},
+    },
+    rules::admission::uptime_when_sent,
+    runtime::RuntimeId,
+    settings::Settings,
+};
+
+/// When and from where a request was first sent.
+#[derive(Clone, Copy)]
+pub(super) struct Sent {
+    at: Instant,
+    runtime: RuntimeId,
+}
+
+impl Sent {
+    /// Records that a request is about to be sent. Returns `None`, without reading the clock, if no admission
+    /// rule is turned on.
+    pub(super) fn now(settings: &Settings) -> Option<Self> {
+        settings.admission.is_needed().then(|| Self { at: settings.now(), runtime: RuntimeId::current() })
+    }
+
+    /// Checks whether the node's grant of `request` counts as a vote, and records the vote if so.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the node cannot vote.
+    pub(super) fn admit_grant(self, request: &Request, node: &Node) -> Result<(), BackendError> {
+        let (settings, ledger) = (&node.settings, &request.claim.ledger);
+        let uptime = || self.uptime(node);
+        match request.action {
+            Action::Acquire(..) | Action::Raise(_) => {
+                let admitted = settings.admission.check(uptime, node.backend.server().as_deref());
+                node.telemetry.admission_checked(&*settings.runtime, node.position, admitted.as_ref().err());
+                admitted?;
+            }
+            // A takeover has a new lock token and an empty ledger, so it has no vote to renew.
+            Action::Extend(..) | Action::Replace(..) => {
+                settings.admission.check_held(uptime, ledger.vote_end(node.position), settings.now())?;
+            }
+            Action::Restore(..) | Action::Shorten(_) | Action::Release | Action::RetryRelease => {}
+        }
+        // A restore is not a vote, because a node that already has the keys grants it without extending them.
+        if let Action::Acquire(ttl, _) | Action::Extend(ttl, _) | Action::Replace(_, ttl) = request.action {
+            ledger.record_vote(node.position, self.at + settings.drift.validity(ttl));
+        }
+        Ok(())
+    }
+
+    /// Returns a lower bound on the uptime that the node's server had when the request was sent.
+    fn uptime(self, node: &Node) -> Result<Duration, BackendError> {
+        let uptime = node.backend.uptime()?;
+        // A backend reports the uptime that the caller's connection has seen, and each runtime has a separate
+        // connection. A connection that did not carry the reply may not have noticed a restart.
+        if RuntimeId::current() != self.runtime {
+            let message =
+                "the server's uptime is not known yet, because the request moved to another runtime";
+            return Err(BackendError::new(BackendErrorKind::Transient, message));
+        }
+        Ok(uptime_when_sent(uptime, self.at, node.settings.now()))
+    }
+}
