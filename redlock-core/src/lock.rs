@@ -484,7 +484,8 @@ impl Lock {
     ///
     /// A slow server may not have replied yet. If that server grants the lock within the node timeout, the
     /// transfer includes its keys, so that `from_parts` can succeed even if another server fails. Keys that
-    /// are written too late for the transfer are removed in the background.
+    /// are written too late for the transfer are removed in the background, so await
+    /// [`Redlock::idle`](crate::Redlock::idle) before the process exits.
     #[must_use]
     pub fn into_parts(mut self) -> LockParts {
         self.release_on_drop = false;

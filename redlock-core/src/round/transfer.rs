@@ -11,44 +11,44 @@ use crate::{
     rules::quorum::Patience,
 };
 
-/// Starts a background task that waits for the claim's writes in flight, and then releases the keys that the
-/// receiver cannot use. A write that is granted in time stays, unless the lock has already been taken over.
+/// Starts a background task for each write that may still take effect. The task waits for the write, and then
+/// releases the keys unless the receiver can use them.
 pub(crate) fn settle_writes(nodes: &Arc<Nodes>, claim: &Arc<Claim>) {
-    let unsettled: Vec<_> = (0..nodes.len()).filter(|node| claim.ledger.is_write_uncertain(*node)).collect();
-    if !unsettled.is_empty() {
-        nodes.run_in_background(settle(nodes.clone(), claim.clone(), unsettled));
+    for node in (0..nodes.len()).filter(|node| claim.ledger.is_write_uncertain(*node)) {
+        nodes.run_in_background(settle(nodes.clone(), claim.clone(), node));
     }
 }
 
-async fn settle(nodes: Arc<Nodes>, claim: Arc<Claim>, mut unsettled: Vec<usize>) {
+async fn settle(nodes: Arc<Nodes>, claim: Arc<Claim>, node: usize) {
     let ledger = &claim.ledger;
     // The deadline matters because a write never finishes if its runtime has stalled.
     let deadline = nodes.now() + nodes.timeout(ledger.ttl());
-    while unsettled.iter().any(|node| ledger.is_write_in_flight(*node)) && nodes.now() < deadline {
+    while ledger.is_write_in_flight(node) && nodes.now() < deadline {
         // Signalling the end of a write would add a cost to every lock, so this task polls instead.
         nodes.runtime().sleep(POLL_INTERVAL).await;
     }
-    let was_granted = unsettled.iter().any(|node| ledger.is_written(*node));
-    if !(was_granted && is_token_gone(&nodes, &claim).await) {
-        // A write without a reply may still be executed at any later time.
-        unsettled.retain(|node| ledger.is_write_uncertain(*node));
+    // A write without a reply may still be executed at any later time.
+    if ledger.is_write_uncertain(node) || ledger.is_written(node) && !awaits_takeover(&nodes, &claim).await {
+        drop(nodes.release_from(&claim, vec![node]));
     }
-    drop(nodes.release_from(&claim, unsettled));
 }
 
-/// Returns whether so many nodes lack the claim's lock token that no takeover can succeed any more.
+/// Returns whether a quorum still has the claim's lock token.
 ///
-/// Otherwise a takeover reaches its quorum only after this check. The receiver then releases the old lock
-/// token on every node that did not replace it, which covers the writes that have finished by now.
-async fn is_token_gone(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> bool {
-    // Every backend can extend, and an extension never shortens a key. With the shortest TTL, an extension
-    // therefore only checks the lock token.
+/// If so, no takeover has finished yet. The receiver will later replace or release the token on every node,
+/// which covers the writes that have finished by now.
+async fn awaits_takeover(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> bool {
+    // Check the token with a minimal extension, which every backend supports and which never shortens a key.
     let ttl = claim.ledger.ttl();
-    let shortest = nodes.drift().ttl_for(Duration::ZERO, ttl);
-    let mut fan_out = nodes.extend_all(claim, None, shortest, nodes.timeout(ttl));
+    let (shortest, timeout) = (nodes.drift().ttl_for(Duration::ZERO, ttl), nodes.timeout(ttl));
+    let mut fan_out = nodes.extend_all(claim, None, shortest, timeout);
     let mut votes = Votes::new(nodes);
-    votes.collect(&mut fan_out, None, Patience::Holder).await;
-    votes.tally().no_quorum_holds()
+    let has_quorum = votes.collect(&mut fan_out, None, Patience::Holder).await;
+    if !has_quorum && !votes.tally().no_quorum_holds() {
+        // A node has failed, and a takeover may be in flight that needs the slow node. Let it finish.
+        nodes.runtime().sleep(timeout).await;
+    }
+    has_quorum
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -1,8 +1,8 @@
 //! Applies the admission rules, such as the restart guard, to one node's grant.
 //!
 //! `rules/admission.rs` makes the decision, and this module supplies the facts and records the vote. Each
-//! grant is judged when it arrives, and not when a round counts it. A round does not see the replies that
-//! arrive after its quorum, so a slow node would otherwise never have a vote to renew.
+//! grant is judged on arrival, because a round ignores the replies after its quorum and would miss the vote of
+//! a slow node.
 
 use std::time::{Duration, Instant};
 
@@ -41,7 +41,12 @@ impl Sent {
         let uptime = || self.uptime(node);
         match request.action {
             Action::Acquire(..) | Action::Raise(_) => {
-                let admitted = settings.admission.check(uptime, node.backend.server().as_deref());
+                let server = node.backend.server();
+                let admitted = settings.admission.check(uptime, server.as_deref());
+                // The round reports the risks only of the servers that vote.
+                if let (Some(server), Err(_)) = (&server, &admitted) {
+                    node.telemetry.server_risks(node.position, || settings.admission.risks(server));
+                }
                 node.telemetry.admission_checked(&*settings.runtime, node.position, admitted.as_ref().err());
                 admitted?;
             }

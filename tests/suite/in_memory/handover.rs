@@ -2,7 +2,7 @@
 //! `from_parts`, which replaces the sender's lock token on the nodes with a new token. At most one receiver
 //! may get the lock, even if the parts are delivered twice or if requests arrive late or out of order.
 
-use redlock_core::{BackendErrorKind, Error, LockBackend as _, LockParts, UnlockOutcome};
+use redlock_core::{BackendErrorKind, Error, LockBackend as _, LockParts, Redlock, UnlockOutcome};
 use redlock_tests::harness::{Harness, MinimalBackend, ms, s};
 
 #[test]
@@ -108,6 +108,38 @@ fn transfer_directly_after_locking_survives_the_failure_of_any_one_node() {
             });
         }
     }
+}
+
+/// Node 0 fails after the receiver has unlocked, so the sender cannot tell whether the takeover has happened.
+#[test]
+fn write_that_arrives_after_the_takeover_is_released_although_another_node_is_down() {
+    Harness::new(3).test(async |harness| {
+        let sender = harness.redlock_over(|node| {
+            let delay = if node.name() == Some("node 2") { ms(100) } else { ms(0) };
+            harness.with_request_delay(node, move |_| delay)
+        });
+        let parts = sender.lock("x", s(60)).await.unwrap().into_parts();
+        harness.redlock().from_parts(&parts).await.unwrap().unlock().await.unwrap();
+        harness.nodes[0].shut_down();
+        harness.sleep(3_000).await;
+        harness.assert_free("x");
+    });
+}
+
+/// The sender checks its token after the takeover has reached node 1, but before it has reached node 2.
+#[test]
+fn sender_does_not_release_a_key_that_a_takeover_in_flight_needs() {
+    Harness::new(3).test(async |harness| {
+        let manager = |delay| {
+            let connections: Vec<_> = harness.nodes.iter().map(|node| node.connect()).collect();
+            connections[2].delay_requests(ms(delay));
+            let builder = Redlock::builder(harness.runtime.clone()).entropy(harness.sim.entropy());
+            builder.nodes(connections).build().unwrap()
+        };
+        let parts = manager(10).lock("x", s(60)).await.unwrap().into_parts();
+        harness.nodes[0].shut_down();
+        assert!(manager(200).from_parts(&parts).await.unwrap().is_valid());
+    });
 }
 
 #[test]

@@ -157,6 +157,16 @@ fn replica_warning_is_logged_once_per_server() {
 }
 
 #[test]
+fn replica_warning_is_also_logged_for_a_server_that_may_not_vote() {
+    let harness = Harness::new(1);
+    let (_, capture) = Capture::of(&harness, async {
+        let builder = harness.builder_over(|node| WithRole { node, role: Some(ServerRole::Replica) });
+        builder.safe_servers_only().build().unwrap().try_lock("x", s(10)).await.unwrap_err();
+    });
+    assert_eq!(capture.events_named("server endangers locks").len(), 1);
+}
+
+#[test]
 fn invalid_request_has_a_span_with_outcome_invalid() {
     let harness = Harness::new(3);
     let (result, capture) = Capture::of(&harness, async { harness.redlock().lock("", s(10)).await });
