@@ -15,7 +15,7 @@ mod tests;
 
 use std::{env, error::Error, fs, path::PathBuf, time::Duration};
 
-use redlock_core::{Redlock, TokioRuntime, conformance};
+use redlock_core::{Redlock, TokioRuntime, conformance::Suite};
 
 use self::backend::LockDirectory;
 
@@ -49,7 +49,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     tokio::time::sleep(Duration::from_secs(1)).await;
     println!("unlocked: {:?}", lock.unlock().await?);
 
-    let backend_under_test = LockDirectory::open(temporary.path());
-    println!("backend conformance checks: {}", conformance::check(&backend_under_test, &runtime).await?);
+    // The suite races two instances of the backend against each other.
+    let [first, second] = [(); 2].map(|()| LockDirectory::open(temporary.path()));
+    println!("backend conformance checks: {}", Suite::new(&first, &runtime).second(&second).check().await?);
     Ok(())
 }

@@ -109,8 +109,10 @@ pub(super) struct Defective {
     pub(super) node: MemoryBackend,
     /// Scratch storage for defects that keep state between requests. All instances share it.
     pub(super) memory: Arc<Mutex<VecDeque<String>>>,
-    /// A mutex for the defect that notifies only one of several watches: the watch that holds this mutex.
+    /// A mutex that all instances share. One defect notifies only the watch that holds it.
     pub(super) only_watch: Arc<tokio::sync::Mutex<()>>,
+    /// A mutex for defects in which each instance runs one request at a time.
+    pub(super) connection: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Defective {
@@ -124,12 +126,13 @@ impl Defective {
             node,
             memory: Arc::default(),
             only_watch: Arc::default(),
+            connection: Arc::default(),
         }
     }
 
     /// Returns a second backend for the same node, which the suite uses to act as another client.
     pub(super) fn second(&self) -> Self {
-        Self { is_second: true, ..self.clone() }
+        Self { is_second: true, connection: Arc::default(), ..self.clone() }
     }
 
     pub(super) fn memory(&self) -> MutexGuard<'_, VecDeque<String>> {

@@ -30,11 +30,14 @@ use redlock_tests::{
     harness::server::{Monitor, Server, eventually},
 };
 
+mod blocking;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_backend_conforms_on_a_real_clock() {
     let runtime = TokioRuntime::current();
     let backend = MemoryBackend::new(runtime.clone());
-    let suite = Suite::new(&backend, &runtime).node(&backend).second(&backend);
+    let second = backend.connect();
+    let suite = Suite::new(&backend, &runtime).node(&backend).second(&second);
     assert_eq!(suite.check().await.unwrap().skipped(), []);
 }
 
@@ -95,6 +98,19 @@ async fn builtin_tcp_backend_conforms() {
     let node = RealNode::start();
     let open = || Node::tcp("127.0.0.1", node.server().port(), Login::default());
     assert_conforms(&node, &open(), &open()).await;
+}
+
+/// While the server is paused, a release can time out in the backend's queue, and is then never sent.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocking_backend_that_follows_the_readme_conforms() {
+    let (node, runtime) = (RealNode::start().without_reconnect(), TokioRuntime::current());
+    let [backend, second] = [(); 2].map(|()| blocking::Blocking::open(&node.server().client()));
+    let suite = Suite::new(&backend, &runtime).node(&node).second(&second).slack(SLACK).timeout(TIMEOUT);
+    let passed = suite.check().await.unwrap();
+    assert!(
+        passed.passed().contains(&"a_release_behind_an_acquire_that_timed_out_leaves_no_key"),
+        "{passed}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -174,15 +190,17 @@ async fn assert_conforms_on(
 
 /// Checks that every key on the server is a fencing counter with an expiry.
 fn assert_only_counters_are_left(server: &Server) {
-    let keys: Vec<String> = server.command(&["KEYS", "*"]);
-    let (counters, others): (Vec<_>, Vec<_>) = keys.into_iter().partition(|key| key.ends_with(".fence"));
-    assert_eq!(others, [""; 0]);
-    for counter in counters {
-        // A counter with a short TTL may have expired since `KEYS`, so accept -2 (no such key). Only -1 (no
-        // expiry) is wrong.
-        let millis: i64 = server.command(&["PTTL", &counter]);
-        assert_ne!(millis, -1, "{counter} never expires");
-    }
+    // The suite leaves thousands of counters, so a script examines them.
+    let script = "
+        local others = {}
+        for _, key in ipairs(redis.call('KEYS', '*')) do
+            if key:sub(-6) ~= '.fence' or redis.call('PTTL', key) == -1 then table.insert(others, key) end
+        end
+        return others";
+    let any_key: Option<String> = server.command(&["RANDOMKEY"]);
+    // In a Cluster, a script may use only the slot of its key. All keys of a run share one slot.
+    let others: Option<Vec<String>> = any_key.map(|key| server.command(&["EVAL", script, "1", &key]));
+    assert_eq!(others.unwrap_or_default(), [""; 0]);
 }
 
 /// A real server that the conformance suite can pause, kill and restart.

@@ -1,0 +1,153 @@
+//! Simulates the mistakes of a backend over a SQL database, which checks and writes its rows in separate
+//! statements. Each instance has one connection and runs its requests in order, so only a race between two
+//! instances can reveal these mistakes.
+
+use std::time::Duration;
+
+use redlock_core::Runtime as _;
+
+use super::defective::{Answer, AnyRequest, Defective, Reply, Verb};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mistake {
+    /// Requests of this type check the rows, and then write them by name.
+    NoTransaction(Verb),
+    /// A unique index protects a missing row, but two transactions can both update an expired row.
+    ReadCommitted,
+    /// `FOR UPDATE` locks an existing row, but not a missing one.
+    ForUpdate,
+    /// The backend does not check whether its `INSERT OR IGNORE` has inserted a row.
+    InsertOrIgnore,
+    /// The backend reports a grant although the database was locked by another connection.
+    IgnoresBusy,
+    /// Each instance remembers its grants, and extends without checking the row's lock token.
+    CachesOwnership,
+    /// A fenced acquire reads the counter before it locks the rows.
+    ReadsCounterEarly,
+    /// A raise writes the maximum of its value and a counter that it read earlier.
+    RaisesStaleCounter,
+    /// Readers' requests of this type read the list of readers, and later overwrite the whole list.
+    OverwritesReaders(Verb),
+}
+
+/// Runs a request on the instance's connection, with `mistake` if the mistake applies to the request.
+pub(super) async fn run(backend: Defective, request: AnyRequest, mistake: Mistake) -> Answer {
+    if request.verb == Verb::Watch {
+        return backend.send(&request).await;
+    }
+    let _connection = backend.connection.lock().await;
+    // Each request takes some time, so that the keys of two requests expire at different times.
+    backend.runtime.sleep(Duration::from_micros(1)).await;
+    let answer = match with_mistake(&backend, &request, mistake).await {
+        Some(answer) => answer,
+        None => backend.send(&request).await,
+    };
+    // A row stays when its key expires, and only a release deletes it.
+    let mut rows = backend.memory();
+    match (mistake, request.verb, &answer) {
+        (Mistake::ReadCommitted | Mistake::ForUpdate, Verb::Acquire, Ok(Reply::Yes)) => {
+            rows.extend(request.names.iter().map(str::to_owned));
+        }
+        (Mistake::ReadCommitted | Mistake::ForUpdate, Verb::Release, _) => {
+            rows.retain(|row| request.names.iter().all(|name| name != row));
+        }
+        (Mistake::CachesOwnership, Verb::Acquire, Ok(Reply::Yes))
+            if request.ttl > Duration::from_secs(60) =>
+        {
+            rows.push_back(cache_entry(&backend, &request));
+        }
+        (Mistake::CachesOwnership, Verb::Release | Verb::Replace | Verb::Shorten, _) => {
+            rows.retain(|entry| {
+                !entry.starts_with(&format!("{} {}", backend.is_second, request.token.as_str()))
+            });
+        }
+        _ => {}
+    }
+    answer
+}
+
+/// Returns the reply of the faulty code, or `None` if the request must be executed correctly.
+async fn with_mistake(backend: &Defective, request: &AnyRequest, mistake: Mistake) -> Option<Answer> {
+    // The backend sends one statement for each key.
+    let gap = || backend.runtime.sleep(Duration::from_micros(10) * request.names.len() as u32);
+    let is_acquire = request.verb == Verb::Acquire && !request.shared;
+    match mistake {
+        Mistake::NoTransaction(verb) if verb == request.verb && !request.shared => {
+            let passes_check = match verb {
+                Verb::Acquire | Verb::AcquireFenced => backend.all_free(request),
+                _ => backend.holds_all(request),
+            };
+            if passes_check {
+                gap().await;
+                overwrite_other_holders(backend, request);
+            }
+        }
+        Mistake::ReadCommitted | Mistake::ForUpdate if is_acquire && backend.all_free(request) => {
+            let has_row = request.names.iter().any(|name| backend.remembers(name));
+            gap().await;
+            if has_row == (mistake == Mistake::ReadCommitted) {
+                overwrite_other_holders(backend, request);
+            }
+        }
+        Mistake::InsertOrIgnore if is_acquire && backend.all_free(request) => {
+            gap().await;
+            backend.store(&backend.free_keys(request), request.token.as_str(), request.ttl);
+            return Some(Ok(Reply::Yes));
+        }
+        Mistake::IgnoresBusy if is_acquire && backend.all_free(request) => {
+            let Ok(_database) = backend.only_watch.try_lock() else { return Some(Ok(Reply::Yes)) };
+            gap().await;
+        }
+        Mistake::CachesOwnership if request.verb == Verb::Extend => {
+            let answer = backend.send(request).await;
+            return Some(if backend.remembers(&cache_entry(backend, request)) {
+                Ok(Reply::Yes)
+            } else {
+                answer
+            });
+        }
+        Mistake::ReadsCounterEarly | Mistake::RaisesStaleCounter => {
+            let (verb, counter) = match (mistake, backend.highest_counter(request)) {
+                (Mistake::ReadsCounterEarly, highest) => (Verb::AcquireFenced, highest + 1),
+                (_, highest) => (Verb::Raise, highest),
+            };
+            if verb == request.verb && (verb == Verb::AcquireFenced || backend.holds_all(request)) {
+                gap().await;
+                return Some(match backend.send(request).await {
+                    Ok(Reply::No) if verb == Verb::AcquireFenced => Ok(Reply::No),
+                    Err(error) => Err(error),
+                    Ok(_) => backend.set_counters(request, counter.max(request.number)),
+                });
+            }
+        }
+        Mistake::OverwritesReaders(verb) if verb == request.verb && request.shared => {
+            let expiry = |name| backend.node.ttl(name).map(|ttl| backend.runtime.now() + ttl);
+            let before: Vec<_> = request.names.iter().map(expiry).collect();
+            gap().await;
+            // A key whose expiry has changed has a new reader, which the write erases.
+            let changed = request.names.iter().zip(before).filter(|(name, before)| expiry(name) > *before);
+            backend.remove(&changed.map(|(name, _)| name).collect());
+        }
+        _ => {}
+    }
+    None
+}
+
+/// Makes the request's write take effect on keys that another client has acquired since the check.
+fn overwrite_other_holders(backend: &Defective, request: &AnyRequest) {
+    for name in &request.names {
+        if backend.node.get(name).is_none_or(|value| value == request.token.as_str()) {
+            continue;
+        }
+        match request.verb {
+            Verb::Acquire | Verb::AcquireFenced | Verb::Release => backend.node.remove(name),
+            Verb::Replace => backend.node.set(name, request.token.as_str(), request.ttl),
+            _ if request.ttl.is_zero() => {}
+            _ => backend.set_ttl(&name.into(), request.ttl),
+        }
+    }
+}
+
+fn cache_entry(backend: &Defective, request: &AnyRequest) -> String {
+    format!("{} {} {:?}", backend.is_second, request.token.as_str(), request.names.as_slice())
+}
