@@ -50,6 +50,7 @@ mod modules;
 
 /// Tests on tokio and smol, including runtimes that stall or shut down and threads that exit.
 mod runtimes {
+    mod shutdown;
     mod smol;
     mod thread_end;
     mod tokio;

@@ -1,0 +1,133 @@
+//! Tests that no dropped lock remains on real servers once `idle` has returned, if the runtime that held the
+//! lock has shut down. This happens to the workers of a web server at every deployment.
+
+use std::{future::pending, thread, time::Duration};
+
+use redlock_core::{Redlock, SmolRuntime, TokioRuntime};
+use redlock_tests::harness::{
+    adapter::Adapter::{self, Fred, RedisRs},
+    server::{Server, everywhere},
+};
+use rstest::rstest;
+use tokio::{
+    runtime::{Builder, Runtime},
+    sync::oneshot,
+    task::LocalSet,
+};
+
+const TTL: Duration = Duration::from_secs(600);
+/// The order in which a runtime drops its tasks varies, so each case is repeated.
+const RUNS: usize = 10;
+
+/// The ways in which a runtime can end while it has a lock.
+#[derive(Clone, Copy, Debug)]
+enum Ending {
+    /// A current-thread runtime is dropped with a spawned task, as in a `#[tokio::test]`.
+    Spawned,
+    /// A `LocalSet` is dropped before its runtime, as in a worker of actix-web.
+    LocalSetFirst,
+    /// A `LocalSet` is dropped inside its runtime, which is never driven again.
+    LocalSetInside,
+    MultiThread,
+    /// A multi-thread runtime is shut down without waiting for its workers.
+    InBackground,
+    /// The lock is dropped just before `block_on` returns, so the runtime never sends the release.
+    DroppedLast,
+}
+
+fn current_thread() -> Runtime {
+    Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+/// Acquires a lock on a new runtime, and then ends that runtime. Returns once the lock has been dropped.
+fn hold_and_end(redlock: &Redlock, name: &str, min_hold: Option<Duration>, ending: Ending) {
+    let ((held, is_held), (alive, is_dropped)) = (oneshot::channel(), oneshot::channel::<()>());
+    let request = redlock.lock(name, TTL);
+    let request = if let Some(min_hold) = min_hold { request.min_hold(min_hold) } else { request };
+    let job = async move {
+        let _alive = alive;
+        let work = request.using(async |_| {
+            held.send(()).unwrap();
+            pending::<()>().await;
+        });
+        work.await.unwrap();
+    };
+    let runtime = match ending {
+        Ending::MultiThread | Ending::InBackground => {
+            Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
+        }
+        _ => current_thread(),
+    };
+    let local = LocalSet::new();
+    match ending {
+        Ending::LocalSetFirst | Ending::LocalSetInside => {
+            local.spawn_local(job);
+            local.block_on(&runtime, is_held).unwrap();
+            let _inside = matches!(ending, Ending::LocalSetInside).then(|| runtime.enter());
+            drop(local);
+        }
+        Ending::DroppedLast => runtime.block_on(async {
+            tokio::select! {
+                () = job => unreachable!(),
+                held = is_held => held.unwrap(),
+            }
+        }),
+        Ending::Spawned | Ending::MultiThread | Ending::InBackground => {
+            runtime.spawn(job);
+            runtime.block_on(is_held).unwrap();
+        }
+    }
+    if let Ending::InBackground = ending {
+        runtime.shutdown_background()
+    } else {
+        drop(runtime)
+    }
+    is_dropped.blocking_recv().unwrap_err();
+}
+
+#[rstest]
+fn lock_is_released_after_idle_although_its_runtime_has_ended(
+    #[values((RedisRs, "tokio"), (Fred, "tokio"), (RedisRs, "smol"))] setup: (Adapter, &str),
+    #[values(
+        Ending::Spawned,
+        Ending::LocalSetFirst,
+        Ending::LocalSetInside,
+        Ending::MultiThread,
+        Ending::InBackground,
+        Ending::DroppedLast
+    )]
+    ending: Ending,
+) {
+    let (servers, main) = (Server::start_some(1), current_thread());
+    let builder = match setup.1 {
+        "smol" => Redlock::builder(SmolRuntime::new()),
+        _ => Redlock::builder(TokioRuntime::new(main.handle().clone())),
+    };
+    let redlock = builder.node(setup.0.open(&servers[0].url())).node_timeout(TTL / 30).build().unwrap();
+    for (run, min_hold) in (0..RUNS).flat_map(|run| [(run, None), (run + RUNS, Some(TTL / 10))]) {
+        let name = format!("job {run}");
+        thread::scope(|scope| drop(scope.spawn(|| hold_and_end(&redlock, &name, min_hold, ending))));
+        main.block_on(redlock.idle());
+        match min_hold {
+            None => assert!(everywhere(&servers, &name, None), "{name} is still held"),
+            Some(_) => assert!(servers[0].ttl(&name) < Some(TTL / 5), "{name} outlasts its minimum hold"),
+        }
+    }
+}
+
+#[test]
+fn lock_of_a_cancelled_smol_task_is_released_after_idle() {
+    let servers = Server::start_some(3);
+    let nodes = servers.iter().map(|server| RedisRs.open(&server.url()));
+    let redlock = Redlock::builder(SmolRuntime::new()).nodes(nodes).node_timeout(TTL / 30).build().unwrap();
+    let (executor, (held, is_held)) = (smol::Executor::new(), oneshot::channel());
+    let job = redlock.using("job", TTL, async |_| {
+        held.send(()).unwrap();
+        pending::<()>().await;
+    });
+    executor.spawn(job.into_future()).detach();
+    smol::block_on(executor.run(is_held)).unwrap();
+    drop(executor);
+    smol::block_on(redlock.idle());
+    assert!(everywhere(&servers, "job", None));
+}
