@@ -7,6 +7,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
+use redlock_redis_rs::BackendErrorKind;
 use tokio::time::Instant;
 
 use super::*;
@@ -70,6 +71,19 @@ fn spawn_candidates(managers: Vec<Redlock>, record: &Record, lead_time: Duration
             panic!("{}", campaign(&redlock, "leader", lead).await);
         });
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn candidates_campaign_again_after_the_servers_have_rejected_them() {
+    let (nodes, managers) = nodes_and_managers(2);
+    nodes.iter().for_each(|node| node.fail_next(usize::MAX, BackendErrorKind::Rejected));
+    let record = Record::default();
+    spawn_candidates(managers, &record, TTL * 100);
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(record.terms(), []);
+    nodes.iter().for_each(|node| node.fail_next(0, BackendErrorKind::Rejected));
+    sleep(TTL * 2).await;
+    assert_eq!(record.terms().len(), 1);
 }
 
 #[tokio::test(start_paused = true)]

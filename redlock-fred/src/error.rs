@@ -88,17 +88,27 @@ pub(crate) fn classify_setup(error: Error) -> BackendError {
 
 /// Converts the error of a failed connection attempt, and marks it as `disconnected` if the server seems to
 /// have closed the connection.
-///
-/// fred reports a closed connection in many different ways, but an unreachable server as a timeout or a
-/// refused connection. Any other unexplained error is therefore treated as a closed connection.
 pub(crate) fn classify_connect_error(error: Error) -> BackendError {
-    let is_unreachable = matches!(error.kind(), ErrorKind::Timeout)
-        || matches!(error.kind(), ErrorKind::IO) && error.details().contains("efused");
+    let seems_closed = seems_closed_by_server(&error);
     let classified = classify_setup(error);
-    if classified.kind() == BackendErrorKind::Indeterminate && !is_unreachable {
+    if classified.kind() == BackendErrorKind::Indeterminate && seems_closed {
         return classified.disconnected();
     }
     classified
+}
+
+/// Returns whether a connection attempt seems to have failed because the server closed the connection.
+///
+/// fred reports a closed connection in many different ways, so any unexplained error counts. A timeout does
+/// not count, and neither does an I/O error of another kind, such as a refused connection, a failed DNS lookup
+/// or a lack of file descriptors.
+fn seems_closed_by_server(error: &Error) -> bool {
+    let closed_kinds =
+        ["ConnectionReset", "ConnectionAborted", "BrokenPipe", "NotConnected", "UnexpectedEof"];
+    match io_message(error.details()) {
+        Some(_) => closed_kinds.iter().any(|kind| error.details().contains(kind)),
+        None => *error.kind() != ErrorKind::Timeout,
+    }
 }
 
 /// Returns whether `error` means that the connection has ended. fred then fails all commands in flight with
@@ -158,6 +168,16 @@ mod tests {
         let error = classify_reply("No response!");
         let expected = (BackendErrorKind::Indeterminate, "the server sent an empty error message");
         assert_eq!((error.kind(), error.message()), expected);
+    }
+
+    #[test]
+    fn only_a_closed_connection_is_marked_for_the_advice_to_use_tls() {
+        let is_marked = |error: io::Error| seems_closed_by_server(&error.into());
+        assert!(is_marked(io::ErrorKind::ConnectionReset.into()));
+        assert!(is_marked(io::ErrorKind::UnexpectedEof.into()));
+        assert!(!is_marked(io::Error::from_raw_os_error(24)), "too many open files");
+        assert!(!is_marked(io::ErrorKind::ConnectionRefused.into()));
+        assert!(!is_marked(io::Error::other("failed to lookup address information")));
     }
 
     #[test]

@@ -93,10 +93,13 @@ fn infer_select_error_code(text: &str) -> &'static str {
     codes.into_iter().find(|(words, _)| text.contains(words)).map_or("ERR", |(_, code)| code)
 }
 
-/// Returns whether `error` is an error reply after which the client should reconnect. That is the case if the
-/// connection leads to the wrong server, if the server is closing it, or if the error is not recognized.
-pub(crate) fn requires_reconnect(error: &RedisError) -> bool {
-    error_line(error).is_some_and(|line| server::classify(&line).connection == server::Connection::Replace)
+/// Returns whether `error` is an error reply that can explain why the server closed a connection. That is the
+/// case if the connection leads to the wrong server, if the server is closing it, or if the error is not
+/// recognized. A missing login explains nothing, because the reply is to a command without credentials.
+pub(crate) fn explains_closed_connection(error: &RedisError) -> bool {
+    error_line(error).map(|line| server::classify(&line)).is_some_and(|classified| {
+        classified.connection == server::Connection::Replace && classified.kind != BackendErrorKind::Rejected
+    })
 }
 
 /// Returns whether `error` shows that the server will not serve this connection at all, for example because
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_server_and_unknown_errors_require_a_reconnect() {
+    fn wrong_server_and_unknown_errors_explain_a_closed_connection() {
         for (line, expected) in [
             ("READONLY You can't write against a read only replica.", true),
             ("MASTERDOWN Link with MASTER is down", true),
@@ -215,9 +218,9 @@ mod tests {
             ("ERR unknown command 'EVAL'", false),
         ] {
             let error = parse_error_reply(line).extract_error().expect_err("the reply should be an error");
-            assert_eq!(requires_reconnect(&error), expected, "{line}");
+            assert_eq!(explains_closed_connection(&error), expected, "{line}");
         }
-        assert!(!requires_reconnect(&io::Error::from(io::ErrorKind::TimedOut).into()));
+        assert!(!explains_closed_connection(&io::Error::from(io::ErrorKind::TimedOut).into()));
     }
 
     #[test]

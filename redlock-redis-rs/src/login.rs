@@ -12,7 +12,7 @@ use redis::{
 use redlock_core::redis::refuses_certificate;
 
 use crate::{
-    error::{is_server_unusable, mark_as_setup_error, requires_reconnect},
+    error::{explains_closed_connection, is_server_unusable, mark_as_setup_error},
     socket::with_lock_options,
 };
 
@@ -85,7 +85,7 @@ async fn diagnose_closed_connection(
     let error = open_unauthenticated(info, ProtocolVersion::RESP3, config).await.err()?;
     // Report only a rejected certificate or a server that refuses the connection. Any other error may be
     // caused by the `HELLO` itself. It is sent without credentials, and old servers do not support it.
-    let explains_closure = refuses_certificate(&error.to_string()) || requires_reconnect(&error);
+    let explains_closure = refuses_certificate(&error.to_string()) || explains_closed_connection(&error);
     explains_closure.then(|| mark_as_setup_error(error))
 }
 

@@ -30,7 +30,7 @@ pub enum Connection {
     /// Keep the connection, because a new connection would get the same error.
     Keep,
     /// Open a new connection. The current connection leads to the wrong server, is being closed by the
-    /// server, or has delivered an unrecognized error.
+    /// server, is not logged in, or has delivered an unrecognized error.
     ///
     /// Use [`Reconnect`](crate::reconnect::Reconnect) to limit how often you reconnect.
     Replace,
@@ -123,7 +123,9 @@ pub fn classify(line: &str) -> ServerError {
         (BackendErrorKind::Transient, Connection::Replace)
     } else if has_code(&TRANSIENT) {
         (BackendErrorKind::Transient, Connection::Keep)
-    } else if has_code(&PERMANENT) || has_text(&PERMANENT_TEXTS) {
+    } else if has_code(&NOT_LOGGED_IN) || has_text(&NOT_LOGGED_IN_TEXTS) {
+        (BackendErrorKind::Rejected, Connection::Replace)
+    } else if has_code(&PERMANENT) || has_text(&PERMANENT_TEXTS) || line.starts_with(GARNET_FENCE) {
         (BackendErrorKind::Rejected, Connection::Keep)
     } else {
         (BackendErrorKind::Indeterminate, Connection::Replace)
@@ -269,24 +271,31 @@ const TRANSIENT: [&str; 13] = [
     "UNKILLABLE",
     "NOSCRIPT",
 ];
+/// The error codes that mean that the connection is not logged in. A proxy can lose the login of an open
+/// connection, and a new connection logs in again.
+const NOT_LOGGED_IN: [&str; 1] = ["NOAUTH"];
+/// A server accepts only short commands from a client that has not authenticated, so a script causes this `ERR`
+/// message instead of `NOAUTH`.
+const NOT_LOGGED_IN_TEXTS: [&str; 1] = ["protocol error: unauthenticated"];
+/// The start of a `FENCE` error on Garnet, which puts `ERR` in front of the errors that a script returns.
+const GARNET_FENCE: &str = "ERR FENCE ";
 /// The codes of errors that persist until the configuration or the request changes.
 ///
 /// `FENCE` comes from this library's scripts. It means that a fencing counter's key holds something other
 /// than a counter, or that the counter has reached its maximum. In both cases, the script has written
 /// nothing.
-const PERMANENT: [&str; 7] = ["NOAUTH", "WRONGPASS", "NOPERM", "CROSSSLOT", "WRONGTYPE", "NOPROTO", "FENCE"];
+const PERMANENT: [&str; 6] = ["WRONGPASS", "NOPERM", "CROSSSLOT", "WRONGTYPE", "NOPROTO", "FENCE"];
 /// Lowercase fragments of the `ERR` messages that persist until the configuration or the request changes.
 /// These errors have no code of their own.
 const PERMANENT_TEXTS: [&str; 17] = [
-    // A server accepts only short commands from a client that has not authenticated, so a script causes this
-    // error instead of `NOAUTH`.
-    "protocol error: unauthenticated",
     "unknown command",
     "syntax error",
     "wrong number of arguments",
     "invalid db index",
     "db index is out of range",
     "invalid expire time",
+    // Some versions of Garnet send this error for a TTL above 2^31 - 1 ms, which is 24.8 days.
+    "not an integer or out of range",
     "invalid password",
     "no password is set",
     "without any password configured",
@@ -320,6 +329,7 @@ mod tests {
             (&WRONG_SERVER[..], (Transient, Connection::Replace)),
             (&CLOSING[..], (Transient, Connection::Replace)),
             (&TRANSIENT[..], (Transient, Connection::Keep)),
+            (&NOT_LOGGED_IN[..], (Rejected, Connection::Replace)),
             (&PERMANENT[..], (Rejected, Connection::Keep)),
         ];
         for (code, expected) in
@@ -341,6 +351,13 @@ mod tests {
             assert_eq!(classification(&format!("ERR {text}")), (Rejected, Connection::Keep), "{text}");
             let caught = format!("@user_script: 3: {text}");
             assert_eq!(classification(&caught), (Rejected, Connection::Keep), "{caught}");
+        }
+    }
+
+    #[test]
+    fn permanent_errors_of_garnet_are_rejected() {
+        for line in ["ERR FENCE a holds other data", "ERR value is not an integer or out of range."] {
+            assert_eq!(classification(line), (Rejected, Connection::Keep), "{line}");
         }
     }
 

@@ -351,3 +351,37 @@ async fn cluster_connects_even_if_handshakes_take_over_a_second() {
     let locks = join_all(locks).await;
     assert!(locks.iter().all(Result::is_ok), "{locks:?}");
 }
+
+/// A proxy reconnects to its server without logging in again, and keeps the client's connection open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_is_replaced_if_it_loses_its_login() {
+    for adapter in ADAPTERS {
+        for error in ["-NOAUTH Authentication required.", "-ERR Protocol error: unauthenticated bulk length"]
+        {
+            let is_logged_in = Arc::new(AtomicBool::new(false));
+            let login = is_logged_in.clone();
+            let server = Fake::start(move |command| {
+                login.fetch_or(command.words[0] == "AUTH", Ordering::Relaxed);
+                if login.load(Ordering::Relaxed) { Reply::usual(command) } else { Reply::say(error) }
+            });
+            let node = adapter.open(&format!("redis://:secret@{}", server.address()));
+            assert_eq!(acquire(&*node, TTL).await, Ok(Vote::Granted));
+            is_logged_in.store(false, Ordering::Relaxed);
+            let start = Instant::now();
+            while acquire(&*node, TTL).await != Ok(Vote::Granted) {
+                assert!(start.elapsed() < RECOVERY_LIMIT, "{adapter:?} never logged in again after {error}");
+            }
+        }
+    }
+}
+
+/// redis-rs notices the closed connection only when it sends the release.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unlock_after_a_restart_says_that_the_keys_are_gone() {
+    let mut server = Server::start();
+    let redlock = Adapter::RedisRs.manager([&server]).node_timeout(RECOVERY_LIMIT).build().unwrap();
+    let lock = redlock.lock("a", TTL).await.unwrap();
+    server.restart_empty();
+    let error = lock.unlock().await.unwrap_err().to_string();
+    assert!(error.contains("after reconnecting, the server no longer had the keys"), "{error}");
+}
