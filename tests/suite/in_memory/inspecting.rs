@@ -16,7 +16,7 @@ fn inspect_waits_only_briefly_for_a_hung_node_that_it_does_not_know_about() {
 }
 
 #[test]
-fn inspect_does_not_wait_for_a_node_that_is_known_to_be_unresponsive() {
+fn inspect_waits_only_briefly_for_an_unresponsive_node_which_may_have_recovered() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
         harness.nodes[0].set("x", "holder", s(60));
@@ -25,7 +25,15 @@ fn inspect_does_not_wait_for_a_node_that_is_known_to_be_unresponsive() {
         harness.sleep(10_000).await;
         let start = harness.now();
         assert!(matches!(redlock.inspect("x").await, Ok(KeyState::Held { .. })));
-        assert_eq!(harness.now() - start, ms(0));
+        assert_eq!(harness.now() - start, ms(250));
+        // No lock request has reached the node since it recovered, so it still counts as unresponsive.
+        let redlock = harness.redlock();
+        redlock.lock("third", s(10)).await.unwrap().forget();
+        harness.sleep(200_000).await;
+        harness.nodes[0].set("x", "leftover", s(60));
+        harness.nodes[2].restart_empty();
+        harness.nodes[2].delay_replies(ms(5));
+        assert_eq!(redlock.inspect("x").await.unwrap(), KeyState::Free);
     });
 }
 
