@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use rand::{RngExt as _, SeedableRng as _, rngs::ChaCha8Rng};
 use redlock_core::Runtime as _;
 
 use super::defective::{Answer, AnyRequest, Defective, Reply, Verb};
@@ -12,6 +13,9 @@ use super::defective::{Answer, AnyRequest, Defective, Reply, Verb};
 pub(super) enum Mistake {
     /// Requests of this type check the rows, and then write them by name.
     NoTransaction(Verb),
+    /// An extension checks and writes in two statements, and a request of the other instance takes longer
+    /// than the gap between them.
+    ExtendsAfterBriefGap,
     /// A unique index protects a missing row, but two transactions can both update an expired row.
     ReadCommitted,
     /// `FOR UPDATE` locks an existing row, but not a missing one.
@@ -37,7 +41,14 @@ pub(super) async fn run(backend: Defective, request: AnyRequest, mistake: Mistak
     }
     let _connection = backend.connection.lock().await;
     // Each request takes some time, so that the keys of two requests expire at different times.
-    backend.runtime.sleep(Duration::from_micros(1)).await;
+    let micros = if mistake == Mistake::ExtendsAfterBriefGap {
+        // The latency varies as on a network, so that the two instances do not run in lockstep.
+        let seed = u64::from(backend.runtime.unix_time().subsec_micros()) + u64::from(backend.is_second);
+        ChaCha8Rng::seed_from_u64(seed).random_range(250..500)
+    } else {
+        1
+    };
+    backend.runtime.sleep(Duration::from_micros(micros)).await;
     let answer = match with_mistake(&backend, &request, mistake).await {
         Some(answer) => answer,
         None => backend.send(&request).await,
@@ -80,6 +91,14 @@ async fn with_mistake(backend: &Defective, request: &AnyRequest, mistake: Mistak
             if passes_check {
                 gap().await;
                 overwrite_other_holders(backend, request);
+            }
+        }
+        Mistake::ExtendsAfterBriefGap if request.verb == Verb::Extend && !request.shared => {
+            if backend.holds_all(request) {
+                backend.runtime.sleep(Duration::from_micros(200)).await;
+                let answer = backend.send(request).await;
+                let has_new_holder = !backend.all_free(request);
+                return Some(if has_new_holder && answer.is_ok() { Ok(Reply::Yes) } else { answer });
             }
         }
         Mistake::ReadCommitted | Mistake::ForUpdate if is_acquire && backend.all_free(request) => {
