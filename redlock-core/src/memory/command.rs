@@ -53,7 +53,8 @@ pub(super) enum Verb {
     Annotate(String, Option<String>),
     /// Reads the state of the keys, including their notes if the flag is `true`.
     Inspect(bool),
-    Watch,
+    /// Watches the keys for the client of the link with this index.
+    Watch(usize),
 }
 
 /// The arguments with which a fenced acquire advances the fencing counters.
