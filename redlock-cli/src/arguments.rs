@@ -21,9 +21,15 @@ use crate::{
 /// Parses a command line, whose first word is the program's name.
 pub(crate) fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Action, NotRun> {
     let line: Vec<OsString> = line.into_iter().collect();
+    // The usual messages quote arguments, and PEM text may be a private key that is split into many of them.
+    let invalid = |message: String| {
+        let mut own_words = line.iter().take_while(|word| *word != "--");
+        let has_pem = own_words.any(|word| word.to_string_lossy().contains(PEM_START));
+        NotRun::Usage(Failure::new(USAGE, if has_pem { PEM_IN_ARGUMENTS.to_owned() } else { message }))
+    };
     let Arguments { action } = Arguments::try_parse_from(&line).map_err(|error| {
         if error.use_stderr() {
-            NotRun::Usage(Failure::new(USAGE, usage::explain(&error, &definitions(), &line)))
+            invalid(usage::explain(&error, &definitions(), &line))
         } else {
             NotRun::Help(error.render().to_string())
         }
@@ -31,10 +37,15 @@ pub(crate) fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Action, 
     if let Action::Run(Run { resources, .. }) | Action::Status(Status { resources, .. }) = &action
         && let Some(message) = stray_words::explain(&definitions(), &line, resources.len())
     {
-        return Err(NotRun::Usage(Failure::new(USAGE, message)));
+        return Err(invalid(message));
     }
     Ok(action)
 }
+
+/// The beginning of a certificate or key in PEM format.
+pub(crate) const PEM_START: &str = "-----BEGIN";
+const PEM_IN_ARGUMENTS: &str =
+    "the arguments are invalid, and contain PEM text; --cacert, --cert and --key take the path of a file";
 
 /// Returns the clap definitions of all subcommands and options.
 pub(crate) fn definitions() -> clap::Command {
@@ -98,8 +109,8 @@ pub(crate) struct Run {
 
     /// Give up if the lock is held. If too few servers reply, retry for up to 5s.
     ///
-    /// If only a minority of the reachable servers has the holder's key, giving up can take a few seconds,
-    /// because a split vote must be ruled out first.
+    /// If servers are unreachable, the holder's key may be visible on fewer than a majority of all servers.
+    /// Giving up then takes a few seconds, because a split vote must be ruled out first.
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
@@ -238,7 +249,7 @@ impl Run {
         locks(&self.resources, self.permits)
     }
 
-    /// Returns the grace period: how long before the lock expires the command gets SIGTERM.
+    /// Returns the grace period: the longest time between SIGTERM and SIGKILL if the lock is about to expire.
     ///
     /// The period is capped at a third of the TTL, because the next extension may not start until half of the
     /// TTL has passed. A much longer period would stop the command even though the lock is healthy.

@@ -58,9 +58,11 @@ pub(crate) struct ChildProcess {
 }
 
 /// A termination signal that was sent to the command.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 struct StopSignal {
     signal: Signal,
+    /// The reading of [`now`] at which the signal was sent.
+    sent_at: Duration,
     /// Whether the command's own process ignored the signal when it was forwarded.
     was_ignored: bool,
 }
@@ -144,6 +146,13 @@ impl ChildProcess {
         // A job that ignores a signal and then succeeds was not stopped. Ignoring alone does not show that,
         // because time(1) and system(3) ignore SIGINT while the program that they wait for dies of it.
         self.stop_signals.retain(|stop| !(stop.was_ignored && status.success()));
+        // A command that keeps running after SIGHUP has reloaded, so its exit is not a reaction to the
+        // signal.
+        let was_reload = |stop: &StopSignal| {
+            let kept_running = exited_at.saturating_sub(stop.sent_at);
+            stop.signal == Signal::HUP && kept_running >= cleanup_timeout.max(MIN_RELOAD_TIME)
+        };
+        self.stop_signals.retain(|stop| !was_reload(stop));
         // After a request to stop, the exit code 128+N is not a crash, and the cleanup must not be cut short.
         let fatal_signal = if self.stop_signals.is_empty() { killed_by(status) } else { status.signal() };
         let was_sent = |number| self.stop_signals.iter().any(|stop| stop.signal.as_raw() == number);
@@ -188,9 +197,8 @@ impl ChildProcess {
     pub(crate) fn request_stop(&mut self, signal: Signal) {
         let command = stat(self.pid().as_raw_pid()).filter(|_| self.exit.is_none());
         let was_ignored = command.is_some_and(|command| command.ignored & signal_bit(signal) != 0);
-        let stop = StopSignal { signal, was_ignored };
-        self.stop_signals.retain(|earlier| *earlier != stop);
-        self.stop_signals.push(stop);
+        self.stop_signals.retain(|earlier| (earlier.signal, earlier.was_ignored) != (signal, was_ignored));
+        self.stop_signals.push(StopSignal { signal, sent_at: now(), was_ignored });
     }
 
     /// Sends a signal to the command as `--kill-mode` says, or to the rest of the job if the command has
@@ -211,7 +219,7 @@ impl ChildProcess {
 
     /// Asks the job to end with [`ProcessTree::terminate`].
     pub(crate) fn terminate(&mut self) {
-        self.stop_signals.push(StopSignal { signal: Signal::TERM, was_ignored: false });
+        self.stop_signals.push(StopSignal { signal: Signal::TERM, sent_at: now(), was_ignored: false });
         self.tree.terminate();
     }
 
@@ -349,6 +357,9 @@ pub(crate) fn exit_code(status: ExitStatus) -> u8 {
     let for_signal = || status.signal().map(exit::for_signal);
     status.code().and_then(|code| u8::try_from(code).ok()).or_else(for_signal).unwrap_or(u8::MAX)
 }
+
+/// The shortest time that a command gets to exit after SIGHUP, however short `--kill-after` is.
+const MIN_RELOAD_TIME: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {

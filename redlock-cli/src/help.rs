@@ -45,11 +45,12 @@ const EXIT_CODES: &str = "\
 It also has these codes of its own:
   64   the arguments are invalid
   69   too few servers replied or can vote, so there is no quorum
-  71   the system could not start a process
+  71   the system could not start a process, or the watchdog was not ready in time
   75   another client holds the lock (--conflict-exit-code changes this code)
-  78   so many servers rejected the request that no quorum is possible; check the password,
-       the Redis user's permissions and the type of the key
-  79   the lock was lost before the command ended or could start, whatever the command's own exit code was
+  78   so many servers rejected the request that no quorum is possible, or the Redis user may
+       not extend the lock; check the password, the user's permissions and the type of the key
+  79   the lock was lost before the command ended or could start, whatever the command's own
+       exit code was
   124  the command was stopped because it reached the --at-most time limit
   126  the command could not be executed
   127  the command was not found
@@ -65,10 +66,10 @@ A TIME is a number of seconds, or a duration with units, such as 500ms or \"1h 3
 /// to the width of the terminal.
 const STOPPING: &str = "\
 redlock stops the command if the servers report that the lock is gone. It also stops the command if it \
-cannot extend the lock on a quorum and only --kill-after remains until the lock expires. The command gets \
-SIGTERM first, and SIGKILL after --kill-after but before the lock expires. Once the lock has expired, it \
-gets only SIGKILL. The command is also stopped if \
-redlock itself is killed or suspended. If the command crashes, its remaining processes are stopped in the \
+cannot extend the lock on a quorum in time. SIGTERM then comes --kill-after plus a thirtieth of the TTL \
+before the lock expires, but at most a third of the TTL before. SIGKILL follows after --kill-after, and \
+always before the lock expires. Once the lock has expired, the command gets only SIGKILL. The command is \
+also stopped if redlock itself is killed or suspended. If the command crashes, its remaining processes are stopped in the \
 same way.
 
 On Linux, the command's descendants are stopped with it, even in other process groups and sessions, but \
@@ -78,7 +79,8 @@ SIGKILL, for example because it belongs to another user, redlock holds the lock 
 Signals such as SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to the \
 command's process group, or only to the command with --kill-mode mixed. If the command exits after \
 SIGHUP, SIGINT, SIGQUIT or SIGTERM, its remaining processes get SIGTERM, and the lock is held until they \
-have exited. On Linux, they keep running if the command ignored the signal and exited with 0, and a \
+have exited. A SIGHUP counts as a reload instead if the command is still running after --kill-after, and \
+after at least 1s. On Linux, the remaining processes keep running if the command ignored the signal and exited with 0, and a \
 signal that was ignored when redlock started, as under nohup, stays ignored.";
 
 const ENVIRONMENT: &str = "\

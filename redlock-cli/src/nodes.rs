@@ -38,6 +38,12 @@ pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<Redi
             line + 1
         ));
     }
+    if nodes.urls.is_empty() && env_value.trim().lines().count() == 1 && env_value.trim().ends_with(',') {
+        output.print(format!(
+            "warning: {NODES_VARIABLE} ends with a comma, so the list may have been cut off at a line break; \
+             write all nodes on one line, without a final comma"
+        ));
+    }
     #[cfg(feature = "tls")]
     if let Some(certificates) = tls::certificates(nodes)? {
         return open_list(&nodes.urls, &env_value, |url| tls::open(url, certificates.clone(), nodes));
@@ -125,8 +131,8 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
     line.split(|letter: char| letter == ',' || letter.is_whitespace()).filter(|word| !word.is_empty())
 }
 
-/// Returns whether a `#` that disables one node in the middle of a line also hides a later node, as in
-/// `a,#b,c`.
+/// Returns whether a `#` in the middle of a line hides a later node by mistake. The `#` may disable one node,
+/// as in `a,#b,c`, or lines with comments may have been joined, as in `a:1 # eu b:1 # us`.
 fn comment_hides_address(line: &str) -> bool {
     // A bare host name looks like any word of an ordinary comment. So if the line contains spaces, only words
     // with a port or a scheme count as addresses.
@@ -134,9 +140,12 @@ fn comment_hides_address(line: &str) -> bool {
     let is_address = |word: &str| !has_spaces || is_url(word) || host_and_port(word).1.is_some();
     let before = addresses(line).count();
     let mut comment = words(line).skip(before).filter(|word| *word != "#");
-    before > 0
-        && comment.next().is_some_and(|word| is_address(word.trim_start_matches('#')))
-        && comment.any(|word| !word.starts_with('#') && is_address(word))
+    let follows_disabled_node = comment.next().is_some_and(|word| is_address(word.trim_start_matches('#')))
+        && comment.any(|word| !word.starts_with('#') && is_address(word));
+    let rest: Vec<_> = words(line).skip(before).collect();
+    let has_own_comment =
+        |pair: &[&str]| !pair[0].starts_with('#') && is_address(pair[0]) && pair[1].starts_with('#');
+    before > 0 && (follows_disabled_node || rest.windows(2).any(has_own_comment))
 }
 
 /// Opens a single entry, which is either a URL or a `host:port` address.

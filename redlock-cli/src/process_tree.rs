@@ -4,8 +4,8 @@
 //!
 //! A job consists of the command's process group, the orphans that the command has left in the session of
 //! `redlock run`, and all of their descendants. An orphan in another session is a daemon and does not belong
-//! to the job, unless it still had its parent when the job was signalled. Without a usable `/proc`, only the
-//! command's process group is known.
+//! to the job, unless the orphan or its session's leader was in the job when the job was signalled. Without a
+//! usable `/proc`, only the command's process group is known.
 //!
 //! Once the lock has expired, every signal to the job is replaced by SIGKILL. SIGCONT would wake a suspended
 //! job, and other signals would run its handlers, while another client may hold the lock.
@@ -154,9 +154,15 @@ impl ProcessTree {
         let new_parent = getppid().filter(|_| self.watchdog == Some(getpid())).map(Pid::as_raw_pid);
         let mut children = BTreeMap::<_, Vec<_>>::new();
         let mut found = Vec::new();
+        // The ID of a session is the PID of its leader, and stays in use after the leader has exited.
+        let mut sessions: BTreeSet<_> = self.members.iter().map(|member| member.pid).collect();
+        for reused in all.iter().filter(|process| !self.members.contains(&process.id)) {
+            sessions.remove(&reused.id.pid);
+        }
+        sessions.insert(supervisor.session);
         for process in all.iter().filter(|process| self.may_belong(process)) {
             let is_adopted = supervisor_exists && process.parent == supervisor.id.pid;
-            let in_session = process.session == supervisor.session;
+            let in_session = sessions.contains(&process.session);
             if self.members.contains(&process.id)
                 || process.group == self.job.command.pid().as_raw_pid()
                 || is_adopted && in_session
@@ -271,7 +277,11 @@ impl ProcessTree {
         self.wait_until(deadline, &mut reap).await;
         let mut give_up_at = None;
         while self.remaining().is_some() && give_up_at.is_none_or(|at| now() < at) {
-            // Send SIGKILL before scanning again, because a scan takes time and the lock is about to expire.
+            // SIGKILL would turn a child that has started a session since the last scan into a daemon, so
+            // scan again. Suspend the job first, because a scan takes time and the lock is about to expire.
+            let _ = self.signal_all(Signal::STOP);
+            self.members.extend(&self.found);
+            self.scan();
             let _ = self.signal_all(Signal::KILL);
             self.members.extend(&self.found);
             give_up_at.get_or_insert(now() + KILL_TIMEOUT);

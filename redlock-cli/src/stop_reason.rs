@@ -42,8 +42,8 @@ pub(crate) struct Snapshot {
     pub(crate) crash: Option<ExitStatus>,
     /// The lock's remaining validity.
     pub(crate) validity: Duration,
-    /// The time that the command gets between SIGTERM and SIGKILL.
-    pub(crate) grace: Duration,
+    /// The remaining validity at which the command must get SIGTERM.
+    pub(crate) stop_margin: Duration,
     /// Whether the watchdog has begun to stop the command because `redlock run` was unresponsive.
     pub(crate) has_stalled: bool,
     /// Whether the command has exceeded `--at-most` by so much that only the grace period remains before
@@ -63,7 +63,9 @@ impl StopReason {
             Snapshot { validity: Duration::ZERO, .. } => Some(Self::Lost),
             Snapshot { has_stalled: true, .. } => Some(Self::Stalled),
             Snapshot { has_ended: true, .. } => None,
-            Snapshot { validity, grace, .. } if validity <= grace => Some(Self::NotExtended(validity)),
+            Snapshot { validity, stop_margin, .. } if validity <= stop_margin => {
+                Some(Self::NotExtended(validity))
+            }
             Snapshot { time_limit_reached: true, .. } => Some(Self::AtMost),
             Snapshot { crash: Some(status), .. } => Some(Self::Crashed(status)),
             Snapshot { waits_for_terminal, .. } => waits_for_terminal.map(Self::Terminal),
@@ -84,16 +86,22 @@ impl StopReason {
     pub(crate) fn message(self, resources: &str, node_summary: impl FnOnce() -> String) -> String {
         match self {
             Self::Lost => {
-                format!("the lock on {resources} was lost ({}): stopping the command", node_summary())
+                format!(
+                    "the lock on {resources} was lost (last replies: {}): stopping the command",
+                    node_summary()
+                )
             }
             Self::NotExtended(validity) => format!(
                 "cannot extend the lock on {resources} on a quorum of the servers, and it expires in {} \
-                 ({}): stopping the command",
+                 (last replies: {}): stopping the command",
                 readable(validity),
                 node_summary()
             ),
             Self::EndedTooLate => {
-                format!("the lock on {resources} was lost before the command ended ({})", node_summary())
+                format!(
+                    "the lock on {resources} was lost before the command ended (last replies: {})",
+                    node_summary()
+                )
             }
             Self::Stalled => {
                 "the watchdog stopped the command because redlock was suspended or stalled for too long"
@@ -130,7 +138,7 @@ mod tests {
             has_ended: false,
             crash: None,
             validity: s(9),
-            grace: s(2),
+            stop_margin: s(2),
             has_stalled: false,
             time_limit_reached: false,
             waits_for_terminal: None,

@@ -205,7 +205,7 @@ impl Supervisor<'_> {
             has_ended: ended.is_some(),
             crash,
             validity,
-            grace: self.grace,
+            stop_margin: self.stop_margin(),
             has_stalled: watchdog.has_acted(),
             time_limit_reached: self.has_reached_time_limit(state.elapsed(), true),
             waits_for_terminal: state.waits_for_terminal(self.arguments.ttl()),
@@ -379,7 +379,14 @@ impl Supervisor<'_> {
     /// Returns how long the command may keep running before it must get SIGTERM, given the lock's remaining
     /// `validity`.
     fn time_until_stop(&self, validity: Duration) -> Duration {
-        validity.saturating_sub(self.grace)
+        validity.saturating_sub(self.stop_margin())
+    }
+
+    /// Returns how long before the lock's expiry the command gets SIGTERM: the grace period, plus the margin
+    /// after SIGKILL. Like the grace period, the result is at most a third of the TTL.
+    fn stop_margin(&self) -> Duration {
+        let ttl = self.arguments.ttl();
+        (self.grace + ttl / KILL_MARGIN_DIVISOR).min(ttl / 3)
     }
 
     /// Starts a new watchdog in place of a dead one. If that fails, the next periodic check tries again, and
@@ -418,11 +425,11 @@ impl Supervisor<'_> {
             signals::suspend_self();
             return;
         }
-        if ![Signal::WINCH, Signal::CONT].contains(&signal) {
-            record_members(running, watchdog);
-        }
         if requests_termination(signal) {
             running.request_stop(signal);
+        }
+        if ![Signal::WINCH, Signal::CONT].contains(&signal) {
+            record_members(running, watchdog);
         }
         // With `--foreground`, the command is in our process group. The terminal sends these signals to its
         // whole foreground group, so forwarding them would deliver them twice.

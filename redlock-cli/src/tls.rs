@@ -11,7 +11,7 @@ use redlock_redis_rs::{
 };
 
 use crate::{
-    arguments::Nodes,
+    arguments::{Nodes, PEM_START},
     exit::{Failure, USAGE},
 };
 
@@ -35,9 +35,9 @@ pub(crate) fn open(
 
 /// Reads the certificate files that the options name, or returns `None` if no such option was given.
 pub(crate) fn certificates(nodes: &Nodes) -> Result<Option<TlsCertificates>, Failure> {
-    let root_cert = read(nodes.cacert.as_deref(), "CERTIFICATE")?;
-    let client_cert = read(nodes.cert.as_deref(), "CERTIFICATE")?;
-    let client_key = read(nodes.key.as_deref(), KEY_LABEL)?;
+    let root_cert = read("--cacert", nodes.cacert.as_deref(), "CERTIFICATE")?;
+    let client_cert = read("--cert", nodes.cert.as_deref(), "CERTIFICATE")?;
+    let client_key = read("--key", nodes.key.as_deref(), KEY_LABEL)?;
     let client = client_cert.zip(client_key);
     let client_tls = client.map(|(client_cert, client_key)| ClientTlsConfig { client_cert, client_key });
     let has_any = root_cert.is_some() || client_tls.is_some();
@@ -46,17 +46,33 @@ pub(crate) fn certificates(nodes: &Nodes) -> Result<Option<TlsCertificates>, Fai
 
 /// Reads a PEM file, and checks that it contains a block with the given `label`. Without the check, a CA file
 /// that contains no certificate would be accepted, and no server would be trusted.
-fn read(file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>>, Failure> {
+fn read(option: &str, file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>>, Failure> {
     let Some(file) = file else { return Ok(None) };
-    let invalid_file = |problem: String| Failure::new(USAGE, format!("{}: {problem}", file.display()));
-    let text = fs::read(file).map_err(|error| invalid_file(format!("cannot read the file: {error}")))?;
-    let content = String::from_utf8_lossy(&text);
+    let name = file.display().to_string();
+    let invalid_file = |problem: String| Failure::new(USAGE, format!("{name}: {problem}"));
+    let text = fs::read(file).map_err(|error| {
+        // The value may be the key itself, in any encoding, or a certificate with its key.
+        if label == KEY_LABEL || name.contains(PEM_START) {
+            Failure::new(USAGE, format!("{option}: cannot read the file: {error}; the value must be a path"))
+        } else {
+            invalid_file(format!("cannot read the file: {error}"))
+        }
+    })?;
+    // The parser skips a block whose first line begins with a byte order mark.
+    let content = String::from_utf8_lossy(&text).replace('\u{feff}', "");
+    let lacks_line_break = |line: &str| {
+        let header = line.strip_prefix(PEM_START).and_then(|rest| rest.split_once("-----"));
+        header.is_some_and(|(_, after_label)| !after_label.trim().is_empty())
+    };
     // Reject encryption only when reading the key. A certificate file may also contain an encrypted key, but
     // that key is never used.
     if label == KEY_LABEL && content.contains("ENCRYPTED") {
         Err(invalid_file("the key is encrypted; use a key without a passphrase".to_owned()))
+    } else if content.split(['\n', '\r']).any(lacks_line_break) {
+        let advice = "in a shell, put quotes around a variable that contains PEM text";
+        Err(invalid_file(format!("the line breaks are missing from the file; {advice}")))
     } else if content.contains(&format!("{label}-----")) {
-        Ok(Some(text))
+        Ok(Some(content.into_bytes()))
     } else {
         Err(invalid_file(format!("the file contains no {label} in PEM format")))
     }

@@ -299,8 +299,8 @@ fn wait_for_trigger(
     tree.watchdog = Some(getpid());
     let mut kill_at = None;
     let (deadline, reason) = loop {
-        // `redlock run` normally starts to stop the command one grace period before the lock expires. If it
-        // has not done so halfway through that period, assume that it hangs.
+        // `redlock run` normally starts to stop the command at least one grace period before the lock
+        // expires. If it has not done so when half a period remains, assume that it hangs.
         let act_at = kill_at.unwrap_or_else(|| valid_until.saturating_sub(grace / 2));
         match messages.recv_timeout(act_at.saturating_sub(now()).min(MAX_SLEEP)) {
             Ok(Message::Member(member)) => tree.members.extend([member]),

@@ -200,6 +200,9 @@ fn node_list_warns_only_if_a_comment_hides_a_later_node() {
     for (list, warns) in [
         ("127.0.0.1:1,#b,c", true),
         ("127.0.0.1:1 # b:6379 redis://:hidden@c", true),
+        ("127.0.0.1:1  # eu b:6379  # us c:6379  # asia", true),
+        ("127.0.0.1:1 # eu b:6379 # us", true),
+        ("127.0.0.1:1 # rack # 4", false),
         ("127.0.0.1:1,#b:6379,#c:6379", false),
         ("127.0.0.1:1 # replaces b:6379, c:6379", false),
         ("#b:6379,c:6379\n127.0.0.1:1, # first, for now", false),
@@ -208,6 +211,20 @@ fn node_list_warns_only_if_a_comment_hides_a_later_node() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!((count_nodes(&output), stderr.contains("comments out")), (1, warns), "{list}: {stderr}");
         assert!(!stderr.contains("hidden"), "{stderr}");
+    }
+}
+
+#[test]
+fn node_list_warns_if_it_seems_to_be_cut_off_after_a_comma() {
+    for (list, warns) in [("127.0.0.1:1,", true), ("127.0.0.1:1, \r\n", true), ("#a\n127.0.0.1:1,\n", false)]
+    {
+        let output = status_of_list(list);
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(
+            (count_nodes(&output), stderr.contains("ends with a comma")),
+            (1, warns),
+            "{list}: {stderr}"
+        );
     }
 }
 

@@ -104,6 +104,37 @@ pub(crate) fn printable(text: &str) -> String {
     shown
 }
 
+/// Cuts a client library's error text where it begins to quote a secret. Returns `None` if it quotes none.
+///
+/// A PEM parser quotes the line that it cannot read as a list of bytes, and that line may be a whole private
+/// key. A server quotes the arguments of an unknown command, which may be a login.
+///
+/// # Examples
+///
+/// ```
+/// use redlock_core::redis::without_secrets;
+///
+/// let text = format!("illegal section start: {:?}", b"-----BEGIN PRIVATE KEY----- MIGH");
+/// assert!(!without_secrets(&text).unwrap().contains("45, 45"));
+/// assert_eq!(without_secrets("wrong address: [127, 0, 0, 1]"), None);
+/// ```
+#[must_use]
+pub fn without_secrets(text: &str) -> Option<String> {
+    let is_byte_list = |start: &usize| {
+        let list = text[start + 1..].bytes().take_while(|byte| byte.is_ascii_digit() || b", ".contains(byte));
+        // A list of up to 16 bytes may be an IP address.
+        list.filter(|byte| *byte == b',').count() >= 16
+    };
+    let bytes = text.match_indices('[').map(|(start, _)| start).find(is_byte_list);
+    let quotes = [
+        (bytes, "(text withheld; check that the PEM file has its line breaks)"),
+        (text.find("-----BEGIN"), "(PEM text withheld)"),
+        (text.find(", with args beginning with"), ""),
+    ];
+    let (start, remark) = quotes.into_iter().filter_map(|(start, remark)| Some((start?, remark))).min()?;
+    Some(text[..start].to_owned() + remark)
+}
+
 /// The number of characters after which an [`Excerpt`] is truncated. Typical names and error messages are
 /// shorter.
 const MAX_EXCERPT_CHARS: usize = 400;

@@ -67,3 +67,4 @@ pub use self::{
 #[doc(hidden)]
 #[allow(deprecated, reason = "released programs use it")]
 pub use self::{compat::server_probe::ServerProbe, info::ServerAnswer};
+pub use crate::formatting::without_secrets;

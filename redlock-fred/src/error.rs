@@ -100,8 +100,8 @@ pub(crate) fn classify_connect_error(error: Error) -> BackendError {
 /// Returns whether a connection attempt seems to have failed because the server closed the connection.
 ///
 /// fred reports a closed connection in many different ways, so any unexplained error counts. A timeout does
-/// not count, and neither does an I/O error of another kind, such as a refused connection, a failed DNS lookup
-/// or a lack of file descriptors.
+/// not count, and neither does an I/O error of another kind, such as a refused connection, a failed DNS
+/// lookup or a lack of file descriptors.
 fn seems_closed_by_server(error: &Error) -> bool {
     let closed_kinds =
         ["ConnectionReset", "ConnectionAborted", "BrokenPipe", "NotConnected", "UnexpectedEof"];

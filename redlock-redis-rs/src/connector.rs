@@ -73,8 +73,26 @@ impl Connector {
 
     /// Creates a connector for the TLS server at `url` that uses the given certificates.
     #[cfg(any(feature = "smol-rustls", feature = "tokio-rustls"))]
-    pub(crate) fn tls_server(url: &str, certificates: TlsCertificates) -> Result<Self, OpenError> {
+    pub(crate) fn tls_server(url: &str, mut certificates: TlsCertificates) -> Result<Self, OpenError> {
+        let client = certificates.client_tls.iter_mut();
+        let client_files = client.flat_map(|client| [&mut client.client_cert, &mut client.client_key]);
+        for pem in client_files.chain(&mut certificates.root_cert) {
+            // The parser skips a block whose first line begins with a byte order mark.
+            *pem = String::from_utf8_lossy(pem).replace('\u{feff}', "").into_bytes();
+        }
         Client::build_with_tls(url::parse_server(url)?, certificates).map(Self::Server).map_err(to_open_error)
+    }
+
+    /// Creates a connector that calls `client` for each connection.
+    pub(crate) fn client_factory(client: impl Fn() -> RedisResult<Client> + Send + Sync + 'static) -> Self {
+        Self::ClientFactory(Box::new(move || {
+            client().map_err(|error| match error.kind() {
+                kind @ redis::ErrorKind::InvalidClientConfig if error.detail().is_some() => {
+                    (kind, "cannot create the client", url::without_detail(&error)).into()
+                }
+                _ => error,
+            })
+        }))
     }
 
     /// Creates a connector for the Cluster that contains the servers at `urls`. Also returns the node's

@@ -5,7 +5,10 @@
 //! before redis-rs parses it.
 
 use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisError};
-use redlock_core::node_url::{OpenError, Path, Scheme, check};
+use redlock_core::{
+    node_url::{OpenError, Path, Scheme, check},
+    redis::without_secrets,
+};
 
 /// Parses the URL of a standalone server.
 pub(crate) fn parse_server(url: &str) -> Result<ConnectionInfo, OpenError> {
@@ -32,21 +35,27 @@ pub(crate) fn parse_sentinels(
 fn parse(url: &str, schemes: &[Scheme]) -> Result<ConnectionInfo, OpenError> {
     check(url, schemes)?;
     url.into_connection_info().map_err(|error| {
-        let message = error.to_string();
-        // Remove the error's detail, because it may quote a part of the URL, and URLs can contain passwords.
-        let summary = message.strip_suffix(error.detail().unwrap_or_default()).unwrap_or_default();
+        let summary = without_detail(&error);
         if summary.contains("TLS") {
             return OpenError::Client(
                 "the URL requires TLS; enable the `tokio-rustls` or `smol-rustls` feature of redlock-redis-rs".to_owned(),
             );
         }
-        OpenError::Client(format!("redis-rs does not accept the URL: {}", summary.trim_end_matches(": ")))
+        OpenError::Client(format!("redis-rs does not accept the URL: {summary}"))
     })
+}
+
+/// Returns an error's text without its detail, which may quote a part of a URL and therefore a password.
+pub(crate) fn without_detail(error: &RedisError) -> String {
+    let message = error.to_string();
+    let summary = message.strip_suffix(error.detail().unwrap_or_default()).unwrap_or_default();
+    summary.trim_end_matches(": ").to_owned()
 }
 
 /// Converts the error that redis-rs returns for invalid client settings into an `OpenError`.
 pub(crate) fn to_open_error(error: RedisError) -> OpenError {
-    OpenError::Client(error.to_string())
+    let message = error.to_string();
+    OpenError::Client(without_secrets(&message).unwrap_or(message))
 }
 
 /// Formats a server's address. An IPv6 address is put in brackets to separate it from the port.

@@ -17,6 +17,7 @@ mod cli {
     pub(crate) mod process;
     mod process_tree;
     mod runs;
+    mod secrets;
     mod sharing;
     mod signals;
     mod status;

@@ -156,3 +156,51 @@ fn daemon_started_by_the_command_keeps_running_when_the_command_is_stopped() {
         );
     });
 }
+
+/// Imitates `su -c`, which starts a session and kills its shell soon after SIGTERM. The shell's cleanup is
+/// then an orphan in that session. `timeout` also gives the cleanup its own process group.
+#[test]
+fn cleanup_that_loses_its_parent_in_another_session_is_stopped() {
+    let servers = Server::start_some(3);
+    let cases = ["", "timeout 60"].map(|wrapper| STOP_CAUSES.map(|cause| (wrapper, cause))).concat();
+    in_parallel(cases.into_iter().enumerate(), |(number, (wrapper, cause))| {
+        let script = format!(
+            r#"
+echo 'echo $$ >cleanup; for _ in $(seq 30); do sleep 0.1; done; echo >finished' >step
+setsid -w sh -c 'trap "{wrapper} sh step & until [ -s cleanup ]; do sleep 0.01; done; exit" TERM
+    echo $$ >other; sleep 60 & wait'; true"#
+        );
+        let name = format!("x{number}");
+        let (mut process, _) = start(&servers, &name, &script);
+        stop_command(&servers, &name, &process, cause);
+        assert!(soon(|| process.read("cleanup").ends_with('\n')), "{cause:?}: {}", process.err());
+        let cleanup = process.read("cleanup").trim().to_owned();
+        let ended = process.wait();
+        if cause == StopCause::Signal(Signal::KILL) {
+            assert!(soon(|| !is_running(&cleanup)) && !process.path("finished").exists(), "{wrapper}");
+        }
+        assert!(!is_running(&cleanup), "{wrapper}, {cause:?}: {}", ended.err);
+    });
+}
+
+/// The processes are scanned only twice a second by then, so the step can begin after the last periodic scan.
+#[test]
+fn step_that_starts_a_session_just_before_sigkill_is_killed() {
+    let servers = Server::start_some(3);
+    in_parallel([3_000, 3_120, 3_240, 3_360], |millis| {
+        let script = format!(
+            r#"trap 'sleep {}e-3; setsid -w sh -c "echo \$\$ >step; exec sleep 60"' TERM; sleep 60 & wait"#,
+            millis - 150
+        );
+        let line = format!("run --at-most 1s --kill-after {millis}ms x{millis}");
+        let mut process = CommandLine::new(&servers, &line).script(&script).start();
+        let ended = process.wait();
+        // On a busy machine, the step may not have started.
+        let step = process.read("step").trim().to_owned();
+        let has_escaped = !step.is_empty() && is_running(&step);
+        if has_escaped {
+            kill(&step);
+        }
+        assert!(ended.code == 124 && !has_escaped, "{}", ended.err);
+    });
+}

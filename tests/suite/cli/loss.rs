@@ -96,6 +96,22 @@ fn command_ends_before_the_lock_expires_when_a_majority_is_unresponsive() {
     servers.iter().for_each(Server::resume);
 }
 
+/// SIGKILL is due a thirtieth of the TTL before the expiry. That margin must not shorten `--kill-after`.
+#[test]
+fn short_kill_after_is_honored_in_an_outage() {
+    in_parallel([0, 400], |millis| {
+        let servers = Server::start_some(3);
+        let mut process =
+            start(&servers, &format!("--ttl 12s --kill-after {millis}ms"), SURVIVES_SIGTERM, "beat");
+        servers[..2].iter().for_each(Server::pause);
+        let ended = process.wait();
+        servers.iter().for_each(Server::resume);
+        assert!(ended.code == 79 && ended.err.contains("cannot extend the lock"), "{}", ended.err);
+        assert!(!ended.err.contains("not responding"), "{}", ended.err);
+        assert!(millis == 0 || process.read("term") == "term\n", "{}", ended.err);
+    });
+}
+
 #[test]
 fn command_is_stopped_when_a_majority_of_servers_dies() {
     let mut servers = Server::start_some(3);

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::cli::process::{CommandLine, in_parallel, is_extended, repeat_after_timeout, soon};
 
-mod tls;
+pub(super) mod tls;
 
 /// A lock token that stands for another client.
 const OTHER_TOKEN: &str = "ffffffffffffffffffffffffffffffff";

@@ -145,3 +145,16 @@ sh -c 'echo up >child; exec sleep 100' &"#;
         assert_eq!((ended.code, ended.out.as_str()), (code, "clean\n"), "{action}: {}", ended.err);
     });
 }
+
+/// The service's own `sleep` guarantees that it outlives the SIGHUP by more than `--kill-after`.
+#[test]
+fn crash_long_after_a_reload_kills_a_stuck_worker() {
+    let script = r#"
+trap 'sleep 2; exit 139' HUP
+sh -c 'trap "" TERM HUP; echo $$ >other; exec sleep 100' & wait"#;
+    let servers = Server::start_some(3);
+    let (mut process, worker) = start(&servers, "--kill-after 1s", script);
+    process.signal(Signal::HUP);
+    let ended = process.wait();
+    assert!(ended.code == 139 && !is_running(&worker.0[0]), "{}", ended.err);
+}

@@ -91,6 +91,21 @@ impl Authority {
     }
 }
 
+#[tokio::test]
+async fn certificates_may_begin_with_a_byte_order_mark() {
+    let authority = Authority::new();
+    let server = TlsServer::start(&authority, "127.0.0.1", "yes");
+    let mut certificates = authority.certificates(Some(&authority));
+    let client = certificates.client_tls.as_mut().unwrap();
+    for pem in [certificates.root_cert.as_mut().unwrap(), &mut client.client_cert, &mut client.client_key] {
+        pem.splice(..0, "\u{feff}".bytes());
+    }
+    let url = format!("rediss://127.0.0.1:{}", server.port.number());
+    let node = RedisBackend::open_tls(&url, certificates).unwrap();
+    let redlock = Redlock::builder(TokioRuntime::current()).node(node).build().unwrap();
+    assert!(redlock.lock("x", TTL).await.unwrap().is_valid());
+}
+
 fn write(path: &str, text: &str) {
     fs::write(Path::new(path), text).unwrap();
 }

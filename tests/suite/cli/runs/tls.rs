@@ -11,7 +11,7 @@ use crate::cli::process::{CommandLine, soon};
 
 /// Writes a new CA certificate to `folder`, together with a key and a certificate for 127.0.0.1 that the CA
 /// has signed. The servers and the client use the same key and certificate.
-fn write_certificates(folder: &Path) {
+pub(crate) fn write_certificates(folder: &Path) {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "an authority");
@@ -36,7 +36,7 @@ fn start([ca, cert, key]: &[String; 3]) -> ([Server; 3], Vec<String>) {
 }
 
 /// Returns the paths of the CA certificate, the signed certificate and its key in `folder`.
-fn files(folder: &TempDir) -> [String; 3] {
+pub(crate) fn files(folder: &TempDir) -> [String; 3] {
     ["ca.pem", "own.pem", "own.key"].map(|name| folder.path().join(name).to_str().unwrap().to_owned())
 }
 
@@ -111,6 +111,16 @@ fn client_certificate_is_sent_and_bad_tls_options_are_explained() {
     let cert_with_key = folder.path().join("both.pem").to_str().unwrap().to_owned();
     fs::write(&cert_with_key, fs::read_to_string(&cert).unwrap() + ENCRYPTED_KEY).unwrap();
     let ended = run(&format!("--cacert {ca} --cert {cert_with_key} --key {key}"), "rediss://");
+    assert_eq!(ended.code, 0, "{}", ended.err);
+    let marked = TempDir::new().unwrap();
+    for (from, to) in files(&folder).iter().zip(files(&marked)) {
+        // Each part of a concatenated file can have a byte order mark.
+        let texts =
+            [ENCRYPTED_KEY.replace("ENCRYPTED PRIVATE KEY", "OTHER"), fs::read_to_string(from).unwrap()];
+        fs::write(to, texts.map(|text| format!("\u{feff}{text}")).concat()).unwrap();
+    }
+    let [marked_ca, marked_cert, marked_key] = files(&marked);
+    let ended = run(&format!("--cacert {marked_ca} --cert {marked_cert} --key {marked_key}"), "rediss://");
     assert_eq!(ended.code, 0, "{}", ended.err);
     for (options, scheme, code, message) in [
         ("", "rediss://", 78, "certificate refused"),
