@@ -32,6 +32,8 @@ const SHOWN: &[&str] = &[
     "64 tasks, one of three servers frozen (SIGSTOP): throughput, relative to hand-written requests \
      with all servers up",
     "16 processes competing for one lock: attempts per acquisition",
+    "4 processes locking in a loop for 3 s: fairness (fewest turns / most turns)",
+    "handoff to a waiting process: latency (p50), relative to a hand-written release and acquire",
     "one task, 1 ms round trip: latency (p50) of lock and unlock, relative to hand-written requests",
     "one task with fred, 1 ms round trip: latency (p50) of lock and unlock, relative to \
      hand-written requests",

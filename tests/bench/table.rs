@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Line {
     /// The label in the table's first column.
     pub(super) what: String,
+    /// The version of the library that was measured.
+    version: String,
     /// The unit to print after each value, including its leading space. Empty for a ratio or a count.
     unit: String,
     /// The value measured in each round.
@@ -22,7 +24,8 @@ pub(crate) type Results = BTreeMap<String, Vec<Line>>;
 
 impl Line {
     pub(crate) fn new(what: impl Into<String>, unit: &str, rounds: Vec<f64>) -> Self {
-        Self { what: what.into(), unit: unit.to_owned(), rounds }
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        Self { what: what.into(), version, unit: unit.to_owned(), rounds }
     }
 
     /// Formats the given percentile of the rounds, with about three significant digits and the unit.
@@ -43,12 +46,12 @@ pub(crate) fn percentile(numbers: &[f64], percent: f64) -> f64 {
 
 /// Returns a Markdown table of the rows in `names`, in that order. Rows without results are skipped.
 pub(crate) fn table<'a>(results: &Results, names: impl IntoIterator<Item = &'a str>) -> String {
-    let mut text = String::from("| Measurement | Median | Range | Row |\n|---|---|---|---|\n");
+    let mut text = String::from("| Measurement | Median | Range | Row | Version |\n|---|---|---|---|---|\n");
     for name in names {
         for line in results.get(name).into_iter().flatten() {
             let [least, median, most] = [0.0, 50.0, 100.0].map(|percent| line.format_percentile(percent));
             let range = if line.rounds.len() > 1 { format!("{least} to {most}") } else { String::new() };
-            text += &format!("| {} | {median} | {range} | `{name}` |\n", line.what);
+            text += &format!("| {} | {median} | {range} | `{name}` | {} |\n", line.what, line.version);
         }
     }
     text
@@ -101,7 +104,8 @@ mod tests {
         assert_eq!(serde_json::from_str::<Results>(&json(&results)).unwrap(), results);
 
         let text = table(&results, ["b", "not measured", "a"]);
-        let rows = "| a ratio | 1.00 | 0.46 to 12.3 | `b` |\n| bytes | 1234 B |  | `a` |\n";
+        let rows = "| a ratio | 1.00 | 0.46 to 12.3 | `b` | V |\n| bytes | 1234 B |  | `a` | V |\n";
+        let rows = rows.replace('V', env!("CARGO_PKG_VERSION"));
         assert!(text.ends_with(&format!("---|\n{rows}")), "{text}");
         let page = replace_table(&format!("before\n{BEGIN}\nold\n{END}\nafter\n"), &text).unwrap();
         assert_eq!(page, format!("before\n{BEGIN}\n\n{text}\n{END}\nafter\n"));
