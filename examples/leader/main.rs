@@ -58,7 +58,7 @@ where
             // The leader lost its lock. Compete again at once: the next request keeps retrying until the
             // servers are reachable.
             Err(Error::Lost(_)) => {}
-            // The servers may reject a login only for a moment, for example while they restart.
+            // A rejected login can be temporary, for example while the servers restart.
             Err(error @ Error::Rejected(_)) => {
                 eprintln!("cannot campaign: {error}");
                 sleep(TTL).await;

@@ -274,8 +274,8 @@ const TRANSIENT: [&str; 13] = [
 /// The error codes that mean that the connection is not logged in. A proxy can lose the login of an open
 /// connection, and a new connection logs in again.
 const NOT_LOGGED_IN: [&str; 1] = ["NOAUTH"];
-/// A server accepts only short commands from a client that has not authenticated, so a script causes this `ERR`
-/// message instead of `NOAUTH`.
+/// A server accepts only short commands from a client that has not authenticated, so a script causes this
+/// `ERR` message instead of `NOAUTH`.
 const NOT_LOGGED_IN_TEXTS: [&str; 1] = ["protocol error: unauthenticated"];
 /// The start of a `FENCE` error on Garnet, which puts `ERR` in front of the errors that a script returns.
 const GARNET_FENCE: &str = "ERR FENCE ";

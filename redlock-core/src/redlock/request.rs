@@ -173,7 +173,8 @@ impl<R> LockRequest<R> {
     /// Sets the longest random time that this call adds to or subtracts from each retry delay.
     ///
     /// Jitter keeps competing clients from retrying at the same instant. The default is the lock manager's
-    /// [`retry_jitter`](crate::RedlockBuilder::retry_jitter), which is 100 ms unless you changed it.
+    /// [`retry_jitter`](crate::RedlockBuilder::retry_jitter), which is 100 ms unless you changed it. This
+    /// method discards an earlier [`retry_delays`](Self::retry_delays).
     ///
     /// # Examples
     ///
@@ -257,7 +258,8 @@ impl<R> LockRequest<R> {
 
     /// Sets the longest time for which the lock is valid, so that a job that hangs cannot keep it forever.
     ///
-    /// The time counts from the attempt that acquired the lock. There is no limit by default.
+    /// The time counts from the attempt that acquired the lock, but not while the lock is in transit after
+    /// [`Lock::into_parts`]. There is no limit by default.
     ///
     /// # Examples
     ///

@@ -1,8 +1,8 @@
 //! Applies the admission rules, such as the restart guard, to one node's grant.
 //!
 //! `rules/admission.rs` makes the decision, and this module supplies the facts and records the vote. Each
-//! grant is judged on arrival, because a round ignores the replies after its quorum and would miss the vote of
-//! a slow node.
+//! grant is judged on arrival, because a round ignores the replies after its quorum and would miss the vote
+//! of a slow node.
 
 use std::time::{Duration, Instant};
 

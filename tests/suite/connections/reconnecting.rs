@@ -383,5 +383,5 @@ async fn unlock_after_a_restart_says_that_the_keys_are_gone() {
     let lock = redlock.lock("a", TTL).await.unwrap();
     server.restart_empty();
     let error = lock.unlock().await.unwrap_err().to_string();
-    assert!(error.contains("after reconnecting, the server no longer had the keys"), "{error}");
+    assert!(error.contains("the keys were gone after reconnecting"), "{error}");
 }
