@@ -110,7 +110,8 @@ pub(crate) struct Run {
     /// Give up if the lock is held. If too few servers reply, retry for up to 5s.
     ///
     /// If servers are unreachable, the holder's key may be visible on fewer than a majority of all servers.
-    /// Giving up then takes a few seconds, because a split vote must be ruled out first.
+    /// Giving up then takes a few seconds, because redlock must rule out that competing clients each got a
+    /// minority.
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
 
@@ -202,8 +203,8 @@ pub(crate) struct Run {
     /// Turn on the restart guard. TIME is the longest TTL that any client uses on these servers [default: no
     /// guard].
     ///
-    /// A server that restarts may have forgotten locks. With the guard, a server cannot vote on new locks
-    /// until it has been running for TIME. TIME also limits --ttl and --at-least.
+    /// A server that restarts may have forgotten locks. With the guard, a server can only renew its votes
+    /// for held locks until it has been running for TIME. TIME also limits --ttl and --at-least.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     #[arg(help_heading = "Advanced")]
     pub(crate) max_ttl: Option<Duration>,

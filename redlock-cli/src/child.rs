@@ -146,11 +146,11 @@ impl ChildProcess {
         // A job that ignores a signal and then succeeds was not stopped. Ignoring alone does not show that,
         // because time(1) and system(3) ignore SIGINT while the program that they wait for dies of it.
         self.stop_signals.retain(|stop| !(stop.was_ignored && status.success()));
-        // A command that keeps running after SIGHUP has reloaded, so its exit is not a reaction to the
-        // signal.
+        // A command that keeps running after SIGHUP has reloaded, unless its exit status names that signal.
+        let blames_sighup = exit_code(status) == exit::for_signal(Signal::HUP.as_raw());
         let was_reload = |stop: &StopSignal| {
-            let kept_running = exited_at.saturating_sub(stop.sent_at);
-            stop.signal == Signal::HUP && kept_running >= cleanup_timeout.max(MIN_RELOAD_TIME)
+            let kept_running = exited_at.saturating_sub(stop.sent_at) >= cleanup_timeout.max(MIN_RELOAD_TIME);
+            stop.signal == Signal::HUP && kept_running && !blames_sighup
         };
         self.stop_signals.retain(|stop| !was_reload(stop));
         // After a request to stop, the exit code 128+N is not a crash, and the cleanup must not be cut short.

@@ -66,9 +66,9 @@ A TIME is a number of seconds, or a duration with units, such as 500ms or \"1h 3
 /// to the width of the terminal.
 const STOPPING: &str = "\
 redlock stops the command if the servers report that the lock is gone. It also stops the command if it \
-cannot extend the lock on a quorum in time. SIGTERM then comes --kill-after plus a thirtieth of the TTL \
-before the lock expires, but at most a third of the TTL before. SIGKILL follows after --kill-after, and \
-always before the lock expires. Once the lock has expired, the command gets only SIGKILL. The command is \
+cannot extend the lock on a quorum in time. The command then gets SIGKILL a thirtieth of the TTL before the \
+lock expires. SIGTERM comes --kill-after earlier, but not before the last third of the TTL. \
+Once the lock has expired, the command gets only SIGKILL. The command is \
 also stopped if redlock itself is killed or suspended. If the command crashes, its remaining processes are stopped in the \
 same way.
 
@@ -79,9 +79,12 @@ SIGKILL, for example because it belongs to another user, redlock holds the lock 
 Signals such as SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2 and SIGWINCH are forwarded to the \
 command's process group, or only to the command with --kill-mode mixed. If the command exits after \
 SIGHUP, SIGINT, SIGQUIT or SIGTERM, its remaining processes get SIGTERM, and the lock is held until they \
-have exited. A SIGHUP counts as a reload instead if the command is still running after --kill-after, and \
-after at least 1s. On Linux, the remaining processes keep running if the command ignored the signal and exited with 0, and a \
-signal that was ignored when redlock started, as under nohup, stays ignored.";
+have exited. On Linux, they keep running if the command ignored the signal and exited with 0. A signal \
+that was ignored when redlock started, as under nohup, stays ignored on Linux.
+
+If the command is still running --kill-after (at least 1s) after a SIGHUP, the signal counts as a reload. A \
+later exit then leaves the remaining processes running without the lock, unless it is a crash or its code \
+is 129.";
 
 const ENVIRONMENT: &str = "\
 redlock sets these environment variables for the command:

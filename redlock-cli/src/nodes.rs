@@ -34,14 +34,17 @@ pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<Redi
     {
         output.print(format!(
             "warning: {NODES_VARIABLE}: a `#` in line {} comments out the rest of the line, including \
-             the nodes that follow it; remove the disabled node, or put each node on its own line",
+             the nodes that follow it; remove the comment, or put each node on its own line (in YAML, \
+             use `|` instead of `>`)",
             line + 1
         ));
     }
-    if nodes.urls.is_empty() && env_value.trim().lines().count() == 1 && env_value.trim().ends_with(',') {
+    if nodes.urls.is_empty()
+        && env_value.trim().strip_suffix(',').is_some_and(|list| !list.contains(['\n', '#']))
+    {
         output.print(format!(
             "warning: {NODES_VARIABLE} ends with a comma, so the list may have been cut off at a line break; \
-             write all nodes on one line, without a final comma"
+             if the list is complete, remove the final comma"
         ));
     }
     #[cfg(feature = "tls")]

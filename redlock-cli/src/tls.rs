@@ -51,12 +51,13 @@ fn read(option: &str, file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>
     let name = file.display().to_string();
     let invalid_file = |problem: String| Failure::new(USAGE, format!("{name}: {problem}"));
     let text = fs::read(file).map_err(|error| {
-        // The value may be the key itself, in any encoding, or a certificate with its key.
-        if label == KEY_LABEL || name.contains(PEM_START) {
-            Failure::new(USAGE, format!("{option}: cannot read the file: {error}; the value must be a path"))
-        } else {
-            invalid_file(format!("cannot read the file: {error}"))
+        // The value may be a key instead of a path, as PEM or as Base64, which has no dots.
+        let is_path = !name.contains(PEM_START) && (name.len() < MIN_KEY_CHARS || name.contains('.'));
+        if is_path {
+            return invalid_file(format!("cannot read the file: {error}"));
         }
+        let advice = "pass the file's path, not its contents (the value is hidden in case it is a key)";
+        Failure::new(USAGE, format!("{option}: cannot read the file: {error}; {advice}"))
     })?;
     // The parser skips a block whose first line begins with a byte order mark.
     let content = String::from_utf8_lossy(&text).replace('\u{feff}', "");
@@ -79,3 +80,5 @@ fn read(option: &str, file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>
 }
 
 const KEY_LABEL: &str = "PRIVATE KEY";
+/// No private key has a shorter encoding than this.
+const MIN_KEY_CHARS: usize = 40;

@@ -216,8 +216,12 @@ fn node_list_warns_only_if_a_comment_hides_a_later_node() {
 
 #[test]
 fn node_list_warns_if_it_seems_to_be_cut_off_after_a_comma() {
-    for (list, warns) in [("127.0.0.1:1,", true), ("127.0.0.1:1, \r\n", true), ("#a\n127.0.0.1:1,\n", false)]
-    {
+    for (list, warns) in [
+        ("127.0.0.1:1,", true),
+        ("127.0.0.1:1 # eu,", false),
+        ("127.0.0.1:1, \r\n", true),
+        ("#a\n127.0.0.1:1,\n", false),
+    ] {
         let output = status_of_list(list);
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(

@@ -123,11 +123,11 @@ pub fn without_secrets(text: &str) -> Option<String> {
     let is_byte_list = |start: &usize| {
         let list = text[start + 1..].bytes().take_while(|byte| byte.is_ascii_digit() || b", ".contains(byte));
         // A list of up to 16 bytes may be an IP address.
-        list.filter(|byte| *byte == b',').count() >= 16
+        list.filter(|byte| *byte == b',').count() >= 16 || text[..*start].ends_with("section end marker: ")
     };
     let bytes = text.match_indices('[').map(|(start, _)| start).find(is_byte_list);
     let quotes = [
-        (bytes, "(text withheld; check that the PEM file has its line breaks)"),
+        (bytes, "(text withheld; check that the PEM file is complete and has its line breaks)"),
         (text.find("-----BEGIN"), "(PEM text withheld)"),
         (text.find(", with args beginning with"), ""),
     ];

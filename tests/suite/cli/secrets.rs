@@ -162,6 +162,7 @@ fn command_reveals_no_key_and_no_password() {
     for line in [
         CommandLine::without_nodes(&status).arguments(options),
         CommandLine::without_nodes(&format!("{status} --cert {cert} --key {body}")),
+        CommandLine::without_nodes(&format!("{status} --cert {body} --key {key}")),
         CommandLine::without_nodes(&format!("run --cert {cert} --key={secret} x true")),
         CommandLine::without_nodes("run x").arguments([format!("--key={secret}"), "true".to_owned()]),
     ] {

@@ -158,3 +158,19 @@ sh -c 'trap "" TERM HUP; echo $$ >other; exec sleep 100' & wait"#;
     let ended = process.wait();
     assert!(ended.code == 139 && !is_running(&worker.0[0]), "{}", ended.err);
 }
+
+#[test]
+fn slow_exit_that_names_sighup_stops_the_workers_without_sigkill() {
+    in_parallel(["exit 129", "trap - HUP; kill -HUP $$"], |ending| {
+        let script = format!(
+            r#"
+trap 'sleep 2; {ending}' HUP
+sh -c 'trap "" HUP; trap "sleep 2; echo clean; exit" TERM; echo $$ >other; while :; do sleep 0.1; done' & wait"#
+        );
+        let servers = Server::start_some(3);
+        let (mut process, _worker) = start(&servers, "--kill-after 1s", &script);
+        process.signal(Signal::HUP);
+        let ended = process.wait();
+        assert_eq!((ended.code, ended.out.as_str()), (129, "clean\n"), "{ending}: {}", ended.err);
+    });
+}

@@ -93,13 +93,13 @@ async fn with_mistake(backend: &Defective, request: &AnyRequest, mistake: Mistak
                 overwrite_other_holders(backend, request);
             }
         }
-        Mistake::ExtendsAfterBriefGap if request.verb == Verb::Extend && !request.shared => {
-            if backend.holds_all(request) {
-                backend.runtime.sleep(Duration::from_micros(200)).await;
-                let answer = backend.send(request).await;
-                let has_new_holder = !backend.all_free(request);
-                return Some(if has_new_holder && answer.is_ok() { Ok(Reply::Yes) } else { answer });
-            }
+        Mistake::ExtendsAfterBriefGap
+            if request.verb == Verb::Extend && !request.shared && backend.holds_all(request) =>
+        {
+            backend.runtime.sleep(Duration::from_micros(200)).await;
+            let answer = backend.send(request).await;
+            let has_new_holder = !backend.all_free(request);
+            return Some(if has_new_holder && answer.is_ok() { Ok(Reply::Yes) } else { answer });
         }
         Mistake::ReadCommitted | Mistake::ForUpdate if is_acquire && backend.all_free(request) => {
             let has_row = request.names.iter().any(|name| backend.remembers(name));
