@@ -84,7 +84,7 @@ return 1",
 };
 
 /// The variant of [`ACQUIRE`] for a single resource, with the same KEYS, ARGV and reply. The general script
-/// costs 11% more CPU time.
+/// costs 12% more CPU time.
 ///
 /// `prefix` is the optional [`HELD_BY_PREFIX`], and `holder` is the lock key's current value.
 pub(super) const ACQUIRE_ONE: Script = Script {
@@ -119,7 +119,7 @@ return 1",
 };
 
 /// The variant of [`EXTEND`] for a single resource, with the same KEYS, ARGV and reply. The general script
-/// costs 4% more CPU time.
+/// costs 5% more CPU time.
 pub(super) const EXTEND_ONE: Script = Script {
     hash: "31946b68f18c8acacee04a8c0a87dce2a1d15f84",
     text: "\
@@ -168,7 +168,7 @@ return reply",
 };
 
 /// The variant of [`RELEASE`] for a single resource, with the same KEYS, ARGV and reply. The general script
-/// costs 5% more CPU time.
+/// costs 6% more CPU time.
 pub(super) const RELEASE_ONE: Script = Script {
     hash: "b6a796aa8d73bb4ce6e26afe648196d086a8d1f1",
     text: "\
@@ -262,7 +262,7 @@ return counter",
 };
 
 /// The variant of [`ACQUIRE_FENCED`] for a single resource, with the same KEYS, ARGV and reply. The general
-/// script costs 7% more CPU time.
+/// script costs 9% more CPU time.
 ///
 /// `holder` is the lock key's current value, `stored` is the counter's current value as a string, and
 /// `prefix` is the optional [`HELD_BY_PREFIX`].
@@ -345,7 +345,7 @@ return highest",
 };
 
 /// The variant of [`RAISE`] for a single resource, with the same KEYS, ARGV and reply. The general script
-/// costs 3% more CPU time.
+/// costs 4% more CPU time.
 ///
 /// `fence` is the fencing token, and `stored` is the counter's current value as a string.
 pub(super) const RAISE_ONE: Script = Script {
