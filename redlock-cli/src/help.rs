@@ -69,7 +69,7 @@ const STOPPING: &str = "\
 redlock stops the command if the servers report that the lock is gone. It also stops the command if it \
 cannot extend the lock on a quorum in time. The command then gets SIGKILL a thirtieth of the TTL before the \
 lock expires. SIGTERM comes --kill-after earlier, but not before the last third of the TTL. \
-Once the lock has expired, the command gets only SIGKILL. The command is \
+Once the lock has expired, the command is killed without SIGTERM. The command is \
 also stopped if redlock itself is killed or suspended. If the command crashes, its remaining processes are stopped in the \
 same way.
 

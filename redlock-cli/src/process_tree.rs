@@ -7,8 +7,8 @@
 //! to the job, unless the orphan or its session's leader was in the job when the job was signalled. Without a
 //! usable `/proc`, only the command's process group is known.
 //!
-//! Once the lock has expired, every signal to the job is replaced by SIGKILL. SIGCONT would wake a suspended
-//! job, and other signals would run its handlers, while another client may hold the lock.
+//! Once the lock has expired, this module sends SIGKILL in place of every signal. SIGCONT would wake a
+//! suspended job, and other signals would run its handlers, while another client may hold the lock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -17,7 +17,7 @@ use std::{
 use rustix::{
     event::{PollFd, PollFlags, poll},
     io::{ioctl_fionbio, ioctl_fionread},
-    process::{Pid, getpid, getppid},
+    process::{Pid, Signal, getpid, getppid},
     time::Timespec,
 };
 use tokio::signal::unix::{SignalKind, signal};
@@ -105,7 +105,7 @@ impl Watchdog {
         self.send(&Message::ValidUntil(expiry));
     }
 
-    /// Tells the watchdog that the job is getting SIGTERM, and must be killed at `deadline`.
+    /// Tells the watchdog that the job is about to get SIGTERM, and must be killed at `deadline`.
     pub(crate) fn kill_at(&mut self, deadline: Duration) {
         self.send(&Message::KillAt(deadline));
     }
@@ -262,6 +262,7 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
         return SUCCESS;
     };
     reason.inspect(|_| notify_supervisor());
+    suspend_at(deadline, tree.job.command);
     tree.scan();
     if reason.is_none() && tree.remaining().is_some() {
         // Both processes send SIGKILL at the deadline. Leave the message to `redlock run`, to print it once.
@@ -276,6 +277,19 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
         output.print(format!("{survivor} survived SIGKILL, and is still running without the lock"));
     }
     reason.map_or(SUCCESS, |_| LOST)
+}
+
+/// Starts a thread that suspends `command` at `deadline`, so that a slow scan of `/proc` cannot let the
+/// command run after its lock has expired. SIGKILL has to wait for the scan, because it would turn the
+/// command's children in other sessions into daemons.
+fn suspend_at(deadline: Duration, command: Target) {
+    // If the system cannot start a thread, the command still gets SIGKILL after the scan.
+    let _ = thread::Builder::new().spawn(move || {
+        while now() < deadline {
+            thread::sleep(deadline.saturating_sub(now()).min(MAX_SLEEP));
+        }
+        command.signal(Signal::STOP)
+    });
 }
 
 /// Processes messages until the watchdog has to stop the job, or returns `None` if the watchdog is dismissed.

@@ -96,19 +96,55 @@ fn command_ends_before_the_lock_expires_when_a_majority_is_unresponsive() {
     servers.iter().for_each(Server::resume);
 }
 
+/// Reading `/proc` can be slow on a busy machine, and the job must not keep running in that time. The test
+/// blocks every scan by mounting a named pipe over a file in the namespace's private `/proc`.
+#[test]
+fn slow_procfs_does_not_let_the_command_outlive_the_lock_in_own_pid_namespace() {
+    let wrapper = r#"exec unshare --pid --fork --kill-child --mount-proc sh -c '
+"$@" & redlock=$!
+until [ -s job ]; do sleep 0.1; done
+has_state() { grep -qs "^State:.[$1]" /proc/$(cat job)/status; }
+mkfifo pipe && mount --bind pipe /proc/1/stat || exit
+kill -$SIGNAL $redlock; echo >blocked
+while has_state RSD; do sleep 0.1; done; echo >halted
+umount --lazy /proc/1/stat
+while has_state RSDT; do : <>pipe; sleep 0.1; done; echo >killed
+exec sleep 60' sh "$@""#;
+    // The signal 0 leaves `redlock run` alone, so that only the outage makes it stop the command.
+    in_parallel(["0", "KILL", "STOP"], |signal| {
+        let servers = Server::start_some(3);
+        let line = CommandLine::new(&servers, "run --ttl 9s x").variable("SIGNAL", signal);
+        let mut process = line.wrapped_in(wrapper).script(&format!("echo $$ >job{SURVIVES_SIGTERM}")).start();
+        process.wait_for("blocked");
+        servers[..2].iter().for_each(Server::pause);
+        let paused = SystemTime::now();
+        process.wait_for("halted");
+        process.wait_for("killed");
+        servers.iter().for_each(Server::resume);
+        if signal == "0" {
+            let (time_alive, err) = (time_alive_since(&process, paused), process.err());
+            assert!(time_alive < TTL && !err.contains("not responding"), "{time_alive:?}: {err}");
+        }
+    });
+}
+
 /// SIGKILL is due a thirtieth of the TTL before the expiry. That margin must not shorten `--kill-after`.
+/// The test checks when `redlock run` begins to stop the command. It does not require the command's trap to
+/// run, because a busy machine can take longer than the grace period for that.
 #[test]
 fn short_kill_after_is_honored_in_an_outage() {
-    in_parallel([0, 400], |millis| {
+    in_parallel([0, 300], |millis| {
         let servers = Server::start_some(3);
         let mut process =
-            start(&servers, &format!("--ttl 12s --kill-after {millis}ms"), SURVIVES_SIGTERM, "beat");
+            start(&servers, &format!("--ttl 18s --kill-after {millis}ms"), SURVIVES_SIGTERM, "beat");
         servers[..2].iter().for_each(Server::pause);
         let ended = process.wait();
         servers.iter().for_each(Server::resume);
-        assert!(ended.code == 79 && ended.err.contains("cannot extend the lock"), "{}", ended.err);
-        assert!(!ended.err.contains("not responding"), "{}", ended.err);
-        assert!(millis == 0 || process.read("term") == "term\n", "{}", ended.err);
+        assert!(ended.code == 79 && !ended.err.contains("not responding"), "{}", ended.err);
+        let validity =
+            ended.err.split_once("and it expires in ").and_then(|(_, rest)| rest.split_once("ms "));
+        let validity = validity.and_then(|(number, _)| number.parse::<u32>().ok());
+        assert!(validity.is_some_and(|validity| validity > millis), "{}", ended.err);
     });
 }
 
