@@ -45,8 +45,8 @@ const EXIT_CODES: &str = "\
 It also has these codes of its own:
   64   the arguments are invalid
   69   too few servers replied or can vote, so there is no quorum
-  71   the system could not start a process, or the process that stops the command if redlock
-       is killed was not ready within 5s
+  71   the system could not start a process, or redlock's monitoring process was not ready
+       in time
   75   another client holds the lock (--conflict-exit-code changes this code)
   78   so many servers rejected the request that no quorum is possible, or the Redis user may
        not extend the lock; check the password, the user's permissions and the type of the key

@@ -239,11 +239,11 @@ impl Supervisor<'_> {
         is_reported: bool,
     ) -> StopReason {
         let latest = running.tree.valid_until.saturating_sub(self.arguments.ttl() / KILL_MARGIN_DIVISOR);
+        // Compute the deadline before scanning the processes, because a scan can be slow on a busy machine.
         let deadline = latest.min(processes::now() + self.grace);
-        let had_acted = watchdog.has_acted();
-        // Send the deadline before scanning the processes, because a scan can be slow on a busy machine.
-        watchdog.kill_at(deadline);
         record_members(running, watchdog);
+        let had_acted = watchdog.has_acted();
+        watchdog.kill_at(deadline);
         if !(is_reported && reason == StopReason::AtMost) {
             self.report(reason);
         }

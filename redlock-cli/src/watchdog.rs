@@ -105,7 +105,7 @@ impl Watchdog {
         self.send(&Message::ValidUntil(expiry));
     }
 
-    /// Tells the watchdog that the job is about to get SIGTERM, and must be killed at `deadline`.
+    /// Tells the watchdog that the job is getting SIGTERM, and must be killed at `deadline`.
     pub(crate) fn kill_at(&mut self, deadline: Duration) {
         self.send(&Message::KillAt(deadline));
     }
@@ -262,7 +262,7 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
         return SUCCESS;
     };
     reason.inspect(|_| notify_supervisor());
-    suspend_at(deadline, tree.job.command);
+    suspend_at_expiry(&tree);
     tree.scan();
     if reason.is_none() && tree.remaining().is_some() {
         // Both processes send SIGKILL at the deadline. Leave the message to `redlock run`, to print it once.
@@ -279,14 +279,18 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
     reason.map_or(SUCCESS, |_| LOST)
 }
 
-/// Starts a thread that suspends `command` at `deadline`, so that a slow scan of `/proc` cannot let the
-/// command run after its lock has expired. SIGKILL has to wait for the scan, because it would turn the
-/// command's children in other sessions into daemons.
-fn suspend_at(deadline: Duration, command: Target) {
+/// Starts a thread that suspends the command when the lock expires, in case a scan of `/proc` is still
+/// running.
+///
+/// The thread does not send SIGKILL, because the command's children in other sessions would lose their
+/// parent, and the scan would take them for daemons. It does not act earlier, because the kernel sends SIGHUP
+/// to a suspended group if `redlock run` dies, and that signal would have the same effect.
+fn suspend_at_expiry(tree: &ProcessTree) {
+    let (expiry, command) = (tree.valid_until, tree.job.command);
     // If the system cannot start a thread, the command still gets SIGKILL after the scan.
     let _ = thread::Builder::new().spawn(move || {
-        while now() < deadline {
-            thread::sleep(deadline.saturating_sub(now()).min(MAX_SLEEP));
+        while now() < expiry {
+            thread::sleep(expiry.saturating_sub(now()).min(MAX_SLEEP));
         }
         command.signal(Signal::STOP)
     });
