@@ -164,14 +164,20 @@ fn cleanup_that_loses_its_parent_in_another_session_is_stopped() {
     let servers = Server::start_some(3);
     let cases = ["", "timeout 60"].map(|wrapper| STOP_CAUSES.map(|cause| (wrapper, cause))).concat();
     in_parallel(cases.into_iter().enumerate(), |(number, (wrapper, cause))| {
+        // After a forwarded SIGTERM, `redlock` waits for the cleanup. Otherwise the cleanup must need
+        // SIGKILL.
+        let steps = if cause == StopCause::Signal(Signal::TERM) { 30 } else { 300 };
         let script = format!(
             r#"
-echo 'echo $$ >cleanup; for _ in $(seq 30); do sleep 0.1; done; echo >finished' >step
+echo 'echo $$ >cleanup; for _ in $(seq {steps}); do sleep 0.1; done; echo >finished' >step
 setsid -w sh -c 'trap "{wrapper} sh step & until [ -s cleanup ]; do sleep 0.01; done; exit" TERM
     echo $$ >other; sleep 60 & wait'; true"#
         );
         let name = format!("x{number}");
-        let (mut process, _) = start(&servers, &name, &script);
+        // The grace period is 4 s, so that the cleanup can start before SIGKILL even on a busy machine.
+        let mut process =
+            CommandLine::new(&servers, &format!("run --ttl 12s {name}")).script(&script).start();
+        process.wait_for("other");
         stop_command(&servers, &name, &process, cause);
         assert!(soon(|| process.read("cleanup").ends_with('\n')), "{cause:?}: {}", process.err());
         let cleanup = process.read("cleanup").trim().to_owned();
