@@ -95,8 +95,18 @@ impl ProcessTree {
         }
     }
 
-    /// Updates the tree, reading `/proc` once.
+    /// Updates the tree from `/proc`.
+    ///
+    /// Reading `/proc` is not atomic. If a process starts a child and exits during one pass, that pass can
+    /// miss both. The job therefore counts as ended only if a second pass finds nothing either.
     pub(crate) fn scan(&mut self) {
+        self.read_processes();
+        if self.remaining().is_none() {
+            self.read_processes();
+        }
+    }
+
+    fn read_processes(&mut self) {
         let (command, group) = (self.job.command, self.job.command.pid());
         let has_exited = processes::stat(command.pid().as_raw_pid())
             .is_some_and(|process| process.is_dead || process.id.start != self.job.start);

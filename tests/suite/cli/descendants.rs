@@ -183,10 +183,35 @@ setsid -w sh -c 'trap "{wrapper} sh step & until [ -s cleanup ]; do sleep 0.01; 
         let cleanup = process.read("cleanup").trim().to_owned();
         let ended = process.wait();
         if cause == StopCause::Signal(Signal::KILL) {
-            assert!(soon(|| !is_running(&cleanup)) && !process.path("finished").exists(), "{wrapper}");
+            let was_killed = soon(|| !is_running(&cleanup)) && !process.path("finished").exists();
+            assert!(was_killed, "{wrapper}, {cause:?}: {}", process.err());
         }
         assert!(!is_running(&cleanup), "{wrapper}, {cause:?}: {}", ended.err);
     });
+}
+
+/// A scan lists `/proc` before it reads each process, so it misses a cleanup whose parent starts it and exits
+/// in between. The test holds a scan at that point by mounting a named pipe in the namespace's private
+/// `/proc`.
+#[test]
+fn cleanup_that_starts_during_a_scan_keeps_the_lock_in_own_pid_namespace() {
+    let wrapper = r#"exec unshare --pid --fork --kill-child --mount-proc sh -c '
+"$@" & redlock=$!
+until [ -s other ]; do sleep 0.1; done
+kill -TERM $redlock
+until [ -e trapped ]; do sleep 0.1; done
+mkfifo pipe && mount --bind pipe /proc/1/stat && exec 3>pipe && umount --lazy /proc/1/stat || exit
+touch go
+while grep -qs "^State:.[RSD]" /proc/$(cat other)/status; do sleep 0.1; done
+exec 3>&-
+wait $redlock
+cat finished' sh "$@""#;
+    let script = r#"
+echo 'touch trapped; until [ -e go ]; do sleep 0.1; done; (sleep 2; echo finished >finished) & exit' >trap
+setsid -w sh -c 'trap ". ./trap" TERM; echo $$ >other; while :; do sleep 0.1; done'; true"#;
+    let servers = Server::start_some(3);
+    let ended = CommandLine::new(&servers, "run x").wrapped_in(wrapper).script(script).finish();
+    assert_eq!(ended.out, "finished\n", "{}", ended.err);
 }
 
 /// The processes are scanned only twice a second by then, so the step can begin after the last periodic scan.
