@@ -279,12 +279,12 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
     reason.map_or(SUCCESS, |_| LOST)
 }
 
-/// Starts a thread that suspends the command when the lock expires, in case a scan of `/proc` is still
-/// running.
+/// Starts a thread that suspends the command's process group when the lock expires, in case a scan of `/proc`
+/// is still running.
 ///
 /// The thread does not send SIGKILL, because the command's children in other sessions would lose their
-/// parent, and the scan would take them for daemons. It does not act earlier, because the kernel sends SIGHUP
-/// to a suspended group if `redlock run` dies, and that signal would have the same effect.
+/// parent, and the scan would take them for daemons. The thread waits for the expiry, because the kernel
+/// sends SIGHUP to a suspended group if `redlock run` dies, and SIGHUP could orphan those children too.
 fn suspend_at_expiry(tree: &ProcessTree) {
     let (expiry, command) = (tree.valid_until, tree.job.command);
     // If the system cannot start a thread, the command still gets SIGKILL after the scan.

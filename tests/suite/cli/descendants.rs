@@ -164,8 +164,8 @@ fn cleanup_that_loses_its_parent_in_another_session_is_stopped() {
     let servers = Server::start_some(3);
     let cases = ["", "timeout 60"].map(|wrapper| STOP_CAUSES.map(|cause| (wrapper, cause))).concat();
     in_parallel(cases.into_iter().enumerate(), |(number, (wrapper, cause))| {
-        // After a forwarded SIGTERM, `redlock` waits for the cleanup. Otherwise the cleanup must need
-        // SIGKILL.
+        // After a forwarded SIGTERM, `redlock` waits for the cleanup. In the other cases, the cleanup must
+        // outlast the grace period.
         let steps = if cause == StopCause::Signal(Signal::TERM) { 30 } else { 300 };
         let script = format!(
             r#"

@@ -143,7 +143,10 @@ fn start_job(servers: &[Server], arguments: &str, ending: Ending, thread: &Path)
     for limit in [3, 9, 27] {
         let options = match ending {
             Ending::TimeLimit => format!("--at-most {limit}"),
-            Ending::LostLock | Ending::RedlockKilled | Ending::RedlockStalled => "--ttl 9s".to_owned(),
+            Ending::LostLock | Ending::RedlockKilled => "--ttl 9s".to_owned(),
+            // The watchdog has a sixth of the TTL for up to three scans of `/proc`, which are slow while the
+            // other tests run.
+            Ending::RedlockStalled => "--ttl 21s".to_owned(),
             _ => "--ttl 2m".to_owned(),
         };
         let line = CommandLine::new(servers, &format!("run {options} {arguments}")).with_default_signals();
