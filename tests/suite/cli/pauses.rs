@@ -71,9 +71,13 @@ fn job_is_not_started_when_redlock_resumes_after_the_expiry() {
         // If the gate was already open when the pause began, the job has run in time.
         let _ = fs::remove_file(process.path("late"));
         // Keep the watchdog from hiding a late start by killing the job quickly.
-        helper_of(&process, "watchdog").inspect(|watchdog| suspend(watchdog));
+        let watchdog = helper_of(&process, "watchdog").inspect(|watchdog| suspend(watchdog));
         process.signal(Signal::CONT);
         let ended = process.wait();
+        // Resume the watchdog if it still exists, so that it notices the closed pipe and exits.
+        if let Some(watchdog) = watchdog {
+            let _ = kill_process(Pid::from_raw(watchdog.parse().unwrap()).unwrap(), Signal::CONT);
+        }
         assert!(soon(|| !is_running(&job)));
         assert_eq!((ended.code, process.read("late").as_str()), (79, ""), "{}", ended.err);
     });
