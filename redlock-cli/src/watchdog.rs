@@ -283,8 +283,9 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
 /// is still running.
 ///
 /// The thread does not send SIGKILL, because the command's children in other sessions would lose their
-/// parent, and the scan would take them for daemons. The thread waits for the expiry, because the kernel
-/// sends SIGHUP to a suspended group if `redlock run` dies, and SIGHUP could orphan those children too.
+/// parent, and the scan would take them for daemons. Suspending the group before the expiry would risk the
+/// same problem: if `redlock run` dies, the kernel sends SIGHUP to the suspended group, and SIGHUP can kill
+/// the command.
 fn suspend_at_expiry(tree: &ProcessTree) {
     let (expiry, command) = (tree.valid_until, tree.job.command);
     // If the system cannot start a thread, the command still gets SIGKILL after the scan.
