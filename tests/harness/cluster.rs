@@ -8,16 +8,13 @@
     reason = "test helpers report failures by panicking"
 )]
 
-use std::{
-    iter, thread,
-    time::{Duration, Instant},
-};
+use std::iter;
 
 use redis::RedisResult;
 
 use crate::{
     harness::proxy::Proxy,
-    harness::server::{ReservedPort, Server},
+    harness::server::{ReservedPort, Server, wait_until},
 };
 
 /// A running Redis Cluster. Slots are initially assigned in order, so the first server has the lowest slots.
@@ -111,6 +108,14 @@ impl Cluster {
         self.servers.iter().map(Server::url).collect()
     }
 
+    /// Returns a URL for fred that lists all servers.
+    pub fn fred_url(&self) -> String {
+        let others: Vec<_> =
+            self.servers[1..].iter().map(|server| format!("node={}", server.address())).collect();
+        let url = format!("redis-cluster://{}?{}", self.servers[0].address(), others.join("&"));
+        url.trim_end_matches('?').to_owned()
+    }
+
     /// Returns the index of the server that owns the hash slot of `key`.
     pub fn owner(&self, key: &str) -> usize {
         self.servers
@@ -138,11 +143,7 @@ impl Cluster {
     }
 
     fn wait_until(&self, what: &str, condition: impl Fn(&Server) -> bool) {
-        let start = Instant::now();
-        while !self.servers.iter().all(&condition) {
-            assert!(start.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting until {what}");
-            thread::sleep(Duration::from_millis(20));
-        }
+        wait_until(what, || self.servers.iter().all(&condition));
     }
 }
 
@@ -154,4 +155,3 @@ fn start_server(bus: &ReservedPort, options: &[&str]) -> Server {
 }
 
 const SLOTS: usize = 16_384;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);

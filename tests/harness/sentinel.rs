@@ -8,12 +8,9 @@
     reason = "test helpers report failures by panicking"
 )]
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
 
-use crate::harness::server::Server;
+use crate::harness::server::{Server, wait_until};
 
 /// The name under which the Sentinel monitors the master.
 pub const MASTER: &str = "mymaster";
@@ -31,15 +28,8 @@ impl SentinelGroup {
     /// Starts the master, the replica and the Sentinel, and waits until the Sentinel knows both servers. The
     /// extra command-line `options` apply to the master and the replica.
     pub fn start(options: &[&str]) -> Self {
-        let fast_replication = ["--repl-diskless-sync-delay", "0", "--repl-ping-replica-period", "1"];
-        let master = Server::start_with(&[&fast_replication[..], options].concat());
-        let port = master.port().to_string();
-        let replica_of = ["--replicaof", "127.0.0.1", &port];
-        let replica = Server::start_with(&[&fast_replication[..], options, &replica_of].concat());
-        wait_until("the replica is connected to the master", || {
-            let info: String = replica.command(&["INFO", "replication"]);
-            info.contains("master_link_status:up")
-        });
+        let servers = start_pair(options);
+        let port = servers[0].port();
         // Start the Sentinel only after the replica has connected. The Sentinel looks for replicas at startup
         // and then only every ten seconds, so missing the replica would slow down the test.
         let sentinel = Server::start_sentinel(&format!(
@@ -47,7 +37,7 @@ impl SentinelGroup {
              sentinel down-after-milliseconds {MASTER} 500\n\
              sentinel failover-timeout {MASTER} 3000\n"
         ));
-        let group = Self { servers: [master, replica], sentinel };
+        let group = Self { servers, sentinel };
         wait_until("the Sentinel knows both servers", || {
             let info: String = group.sentinel.command(&["INFO", "sentinel"]);
             info.contains("status=ok") && info.contains("slaves=1")
@@ -57,9 +47,7 @@ impl SentinelGroup {
 
     /// Returns the port of the server that the Sentinel currently reports as the master.
     pub fn master_port(&self) -> u16 {
-        let (_, port): (String, u16) =
-            self.sentinel.command(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", MASTER]);
-        port
+        reported_primary(&self.sentinel).expect("the Sentinel should know the master")
     }
 
     /// Makes the Sentinel promote the replica although the master is still running, and waits for the result.
@@ -74,22 +62,38 @@ impl SentinelGroup {
 
     /// Waits until the former replica has become the master, according to both itself and the Sentinel.
     pub fn wait_for_failover(&self) {
-        // The Sentinel disconnects all clients of the server that it promotes. `INFO` can therefore fail
-        // here, which only means that we have to try again.
-        let promoted = |info: String| info.contains("role:master");
         wait_until("the replica is promoted", || {
-            self.servers[1].try_command(&["INFO", "replication"]).is_ok_and(promoted)
-                && self.master_port() == self.servers[1].port()
+            self.servers[1].is_primary() && self.master_port() == self.servers[1].port()
         });
     }
 }
 
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting until {what}");
-        thread::sleep(Duration::from_millis(20));
-    }
+/// Starts a master and its replica with the extra command-line `options`, and waits until they are connected.
+pub fn start_pair(options: &[&str]) -> [Server; 2] {
+    let fast_replication = ["--repl-diskless-sync-delay", "0", "--repl-ping-replica-period", "1"];
+    let master = Server::start_with(&[&fast_replication[..], options].concat());
+    let port = master.port().to_string();
+    let replica_of = ["--replicaof", "127.0.0.1", &port];
+    let replica = Server::start_with(&[&fast_replication[..], options, &replica_of].concat());
+    wait_until("the replica is connected to the master", || {
+        let info: String = replica.command(&["INFO", "replication"]);
+        info.contains("master_link_status:up")
+    });
+    [master, replica]
 }
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Returns the port of the server that `sentinel` reports as the master, or `None` if it reports none.
+pub fn reported_primary(sentinel: &Server) -> Option<u16> {
+    // Unlike `GET-MASTER-ADDR-BY-NAME`, this command reports the new master only once the failover has ended.
+    let fields: HashMap<String, String> = sentinel.try_command(&["SENTINEL", "MASTER", MASTER]).ok()?;
+    fields.get("port")?.parse().ok()
+}
+
+/// Returns a URL with which fred asks the `sentinels` for the master, in the given order.
+pub fn fred_url<'a>(sentinels: impl IntoIterator<Item = &'a Server>) -> String {
+    let mut addresses: Vec<_> = sentinels.into_iter().map(Server::address).collect();
+    // fred asks the URL's own host last.
+    let last = addresses.pop().expect("at least one Sentinel");
+    let others: String = addresses.iter().map(|address| format!("&node={address}")).collect();
+    format!("redis-sentinel://{last}?sentinelServiceName={MASTER}{others}")
+}

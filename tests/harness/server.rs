@@ -214,6 +214,23 @@ impl Server {
         self.try_command(command).unwrap_or_else(|error| panic!("{command:?}: {error}"))
     }
 
+    /// Returns whether the server replies that it is a primary.
+    pub fn is_primary(&self) -> bool {
+        self.try_command(&["INFO", "replication"]).is_ok_and(|info: String| info.contains("role:master"))
+    }
+
+    /// Waits until this server is a replica of `primary`, and has everything that `primary` has stored so far.
+    pub fn wait_for_replication_from(&self, primary: &Self) {
+        let mut offset = None;
+        wait_until("the replica has caught up", || {
+            let info = self.try_command::<String>(&["INFO", "replication"]).unwrap_or_default();
+            info.contains(&format!("master_port:{}\r\n", primary.port()))
+                && info.contains("master_link_status:up")
+                && self.info("replication", "slave_repl_offset")
+                    >= *offset.get_or_insert_with(|| primary.info("replication", "master_repl_offset"))
+        });
+    }
+
     /// Returns the value of `key`.
     pub fn get(&self, key: &str) -> Option<String> {
         self.command(&["GET", key])
@@ -305,8 +322,11 @@ impl Server {
         let mut config_file = None;
         if let Some(config) = &self.sentinel_config {
             // A Sentinel refuses to start without a writable configuration file.
-            fs::write(self.folder.path().join(SENTINEL_CONFIG_FILE), config)
-                .expect("the server's directory should be writable");
+            // It stores its state there too, so a restart keeps the file.
+            let path = self.folder.path().join(SENTINEL_CONFIG_FILE);
+            if !path.exists() {
+                fs::write(path, config).expect("the server's directory should be writable");
+            }
             config_file = Some(SENTINEL_CONFIG_FILE);
         }
         let command_prefix: &[&str] = match &self.namespace {
@@ -385,6 +405,15 @@ pub async fn eventually(timeout: Duration, mut condition: impl FnMut() -> bool +
     }
 }
 
+/// Blocks the thread until `condition` is true. Panics if that takes too long, and says `what` was expected.
+pub fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < WAIT_TIMEOUT, "timed out after {WAIT_TIMEOUT:?} waiting until {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
 /// Returns how long to sleep before polling a condition again, given the time already `waited`. The interval
 /// grows because most conditions open a new connection to every server each time they are checked.
 pub fn poll_interval(waited: Duration) -> Duration {
@@ -401,3 +430,5 @@ const LOG_FILE: &str = "log";
 const SENTINEL_CONFIG_FILE: &str = "sentinel.conf";
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit of [`wait_until`]. It allows for a Sentinel that suspends its work for 30 s after a stall.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(90);

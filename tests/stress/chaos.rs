@@ -38,10 +38,10 @@ pub(crate) use self::{history::now, nemesis::inject};
 use crate::{harness::adapter::Adapter, harness::proxy::Proxy, harness::server::Server};
 
 mod checker;
-mod history;
+pub(super) mod history;
 mod nemesis;
-mod record;
-mod worker;
+pub(super) mod record;
+pub(super) mod worker;
 
 /// The settings of a chaos run.
 #[derive(Clone, Debug)]

@@ -94,7 +94,7 @@ impl History {
 }
 
 /// Reads a worker's history. Ignores an incomplete last line, which a killed worker may leave behind.
-pub(super) fn read(folder: &Path, worker: usize) -> io::Result<Vec<Entry>> {
+pub(crate) fn read(folder: &Path, worker: usize) -> io::Result<Vec<Entry>> {
     let text = fs::read_to_string(path(folder, worker))?;
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     whole.lines().map(|line| serde_json::from_str(line).map_err(io::Error::from)).collect()

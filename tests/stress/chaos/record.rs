@@ -8,11 +8,11 @@ use std::{
 };
 
 /// Creates the record of `resource` with its counter at 0.
-pub(super) fn create(folder: &Path, resource: usize) -> io::Result<()> {
+pub(crate) fn create(folder: &Path, resource: usize) -> io::Result<()> {
     fs::write(path(folder, resource), "0")
 }
 
-pub(super) fn read(folder: &Path, resource: usize) -> io::Result<u64> {
+pub(crate) fn read(folder: &Path, resource: usize) -> io::Result<u64> {
     fs::read_to_string(path(folder, resource))?.parse().map_err(io::Error::other)
 }
 

@@ -94,7 +94,9 @@ pub fn work(config: &WorkerConfig) -> io::Result<()> {
     });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let mut worker = Worker::new(config)?;
+        let redlock = config.adapter.manager_of(config.nodes.iter().cloned());
+        let redlock = if config.fenced { redlock.fenced() } else { redlock }.build();
+        let mut worker = Worker::new(config, redlock.map_err(io::Error::other)?)?;
         while !should_exit.load(Ordering::Relaxed) {
             worker.operation().await?;
         }
@@ -102,7 +104,8 @@ pub fn work(config: &WorkerConfig) -> io::Result<()> {
     })
 }
 
-struct Worker<'a> {
+/// A client that increments records under their locks, and logs its history.
+pub(crate) struct Worker<'a> {
     config: &'a WorkerConfig,
     redlock: Redlock,
     history: History,
@@ -117,12 +120,11 @@ struct Worker<'a> {
 }
 
 impl<'a> Worker<'a> {
-    fn new(config: &'a WorkerConfig) -> io::Result<Self> {
-        let redlock = config.adapter.manager_of(config.nodes.iter().cloned());
-        let redlock = if config.fenced { redlock.fenced() } else { redlock }.build();
+    /// Creates a worker that locks through `redlock`, regardless of the nodes that `config` lists.
+    pub(crate) fn new(config: &'a WorkerConfig, redlock: Redlock) -> io::Result<Self> {
         Ok(Self {
             config,
-            redlock: redlock.map_err(io::Error::other)?,
+            redlock,
             history: History::open(&config.folder, config.number)?,
             busy: File::create(busy_path(&config.folder, config.number))?,
             rng: ChaCha8Rng::seed_from_u64(config.seed ^ (config.life << 32) ^ config.number as u64),
@@ -131,7 +133,7 @@ impl<'a> Worker<'a> {
     }
 
     /// Tries to lock a random resource and increment its record, either with `using` or with a plain `Lock`.
-    async fn operation(&mut self) -> io::Result<()> {
+    pub(crate) async fn operation(&mut self) -> io::Result<()> {
         self.hold += 1;
         let resource = self.rng.random_range(0..self.config.records);
         let ttl = Duration::from_millis(self.rng.random_range(300..2_000));

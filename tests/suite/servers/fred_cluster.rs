@@ -106,9 +106,7 @@ async fn locking_fails_during_a_slot_migration_and_works_afterwards() {
 
 /// Opens a node whose URL lists all servers of the Cluster.
 fn open_all(cluster: &Cluster) -> FredBackend {
-    let others: Vec<_> =
-        cluster.servers[1..].iter().map(|server| format!("node={}", server.address())).collect();
-    FredBackend::open(&format!("{}?{}", url(cluster), others.join("&"))).unwrap()
+    FredBackend::open(&cluster.fred_url()).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
