@@ -52,7 +52,13 @@ impl Sent {
             }
             // A takeover has a new lock token and an empty ledger, so it has no vote to renew.
             Action::Extend(..) | Action::Replace(..) => {
-                settings.admission.check_held(uptime, ledger.vote_end(node.position), settings.now())?;
+                let server = || node.backend.server();
+                settings.admission.check_held(
+                    uptime,
+                    server,
+                    ledger.vote_end(node.position),
+                    settings.now(),
+                )?;
             }
             Action::Restore(..) | Action::Shorten(_) | Action::Release | Action::RetryRelease => {}
         }
