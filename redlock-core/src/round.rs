@@ -35,6 +35,7 @@ pub(crate) mod node;
 pub(crate) mod nodes;
 pub(crate) mod reaper;
 pub(crate) mod request;
+mod resend;
 pub(crate) mod rollback;
 pub(crate) mod takeover;
 pub(crate) mod transfer;

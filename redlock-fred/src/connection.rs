@@ -1,9 +1,7 @@
 //! Opens fred connections, and implements the core's `ClientConnection` trait for them.
 //!
-//! `Connection` wraps a client that this crate has created, and `CallerManaged` wraps a client that belongs
-//! to the caller. A lock command that is sent late or twice can leave a key that blocks other clients. Each
-//! command therefore carries options that stop fred from resending it after a disconnect, or sending it after
-//! its timeout.
+//! A lock command that is sent late or twice can leave a key that blocks other clients. Each command therefore
+//! carries options that stop fred from resending it after a disconnect, or sending it after its timeout.
 
 use std::{
     future::poll_fn,
@@ -19,7 +17,7 @@ use fred::{
     interfaces::{ClientLike, FredResult},
     types::{
         ClusterHash, CustomCommand, Value,
-        config::{Config, ConnectionConfig, Options, TcpConfig},
+        config::{Config, ConnectionConfig, Options, ServerConfig, TcpConfig},
     },
 };
 use redlock_core::{
@@ -33,10 +31,7 @@ use tokio::{
     task::{AbortHandle, JoinError},
 };
 
-use crate::{
-    backlog::Backlog,
-    error::{classify, classify_connect_error, classify_setup, error_line, is_broken},
-};
+use crate::error::{classify, classify_connect_error, classify_setup, error_line, is_broken};
 
 /// A shared handle to a connection that this crate has opened.
 #[derive(Clone)]
@@ -47,7 +42,7 @@ pub(crate) struct Connection(pub(crate) Arc<Connected>);
 /// The client never reconnects. When the connection breaks, the core opens a new client. The commands that
 /// are still queued in the old client are discarded, so they cannot be sent late.
 pub(crate) struct Connected {
-    client: Client,
+    pub(crate) client: Client,
     router: RouterTask,
     /// A channel that closes when fred's task ends. A command that has no reply by then will never get one.
     ended: Receiver<()>,
@@ -57,11 +52,12 @@ pub(crate) struct Connected {
 struct RouterTask(AbortHandle);
 
 /// A command whose arguments have been converted into fred's values.
+#[derive(Clone)]
 pub(crate) struct Packed {
     name: &'static str,
-    arguments: Vec<Value>,
+    pub(crate) arguments: Vec<Value>,
     /// The position of the first key among the arguments.
-    first_key: usize,
+    pub(crate) first_key: usize,
 }
 
 impl ClientConnection for Connection {
@@ -84,43 +80,6 @@ impl ClientConnection for Connection {
     }
 }
 
-/// A client that the caller passed to `FredBackend::over`. The caller is responsible for connecting it.
-#[derive(Clone)]
-pub(crate) struct CallerManaged {
-    client: Client,
-    backlog: Backlog,
-}
-
-impl CallerManaged {
-    pub(crate) fn new(client: Client) -> Self {
-        Self { client, backlog: Backlog::default() }
-    }
-}
-
-impl ClientConnection for CallerManaged {
-    type Packed = Packed;
-
-    fn pack(command: &Command<'_>) -> Packed {
-        Connection::pack(command)
-    }
-
-    async fn send(&mut self, mut packed: Packed, timeout: Duration) -> SendResult {
-        let key = packed.arguments.get_mut(packed.first_key);
-        let reply_guard = key.map(|key| self.backlog.admit(key, self.client.is_clustered())).transpose()?;
-        let command = send_command(&self.client, packed, timeout);
-        let command = async move {
-            let reply = command.await;
-            drop(reply_guard);
-            reply
-        };
-        Sending::new(Box::pin(command), timeout).await
-    }
-
-    fn runtime() -> Option<Arc<dyn Runtime>> {
-        Connection::runtime()
-    }
-}
-
 /// Connects to the server, Cluster or Sentinel-monitored master that `config` describes.
 pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> {
     let classify_error = if config.server.is_centralized() && !config.uses_tls() {
@@ -129,18 +88,45 @@ pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> 
         classify_setup
     };
     let (start, step_timeout) = (Instant::now(), first_step_timeout(&config));
-    let mut connected = Connected::new(build_client(config.clone(), step_timeout)).await;
+    let mut connected = connect_within(config.clone(), step_timeout, classify_error).await;
     // If the attempt timed out, no server was fast enough. The network or DNS is probably slow, so try again
     // with a longer timeout.
-    if connected.is_err() && start.elapsed() >= step_timeout {
-        connected = Connected::new(build_client(config, SLOW_STEP_TIMEOUT)).await;
+    if connected.as_ref().is_err_and(|error| !is_rejection(error)) && start.elapsed() >= step_timeout {
+        connected = connect_within(config, SLOW_STEP_TIMEOUT, classify_error).await;
     }
-    connected.map(|connected| Connection(Arc::new(connected))).map_err(classify_error)
+    connected.map(|connected| Connection(Arc::new(connected)))
+}
+
+/// Connects with `step_timeout` as the limit for each step, and gives each Sentinel a turn at the head of the
+/// list. fred asks only the first Sentinel that accepts a connection, even if that Sentinel hangs or does not
+/// know the primary.
+pub(crate) async fn connect_within(
+    mut config: Config,
+    step_timeout: Duration,
+    classify_error: fn(Error) -> BackendError,
+) -> Result<Connected, BackendError> {
+    let (mut turn, mut rejection) = (1, None);
+    loop {
+        let error = match Connected::new(build_client(config.clone(), step_timeout)).await {
+            Ok(connected) => return Ok(connected),
+            // A rejection, such as a wrong password, explains more than the error of a faulty Sentinel.
+            Err(error) => rejection.unwrap_or_else(|| classify_error(error)),
+        };
+        match &mut config.server {
+            ServerConfig::Sentinel { hosts, .. } if turn < hosts.len() => hosts.rotate_left(1),
+            _ => return Err(error),
+        }
+        (turn, rejection) = (turn + 1, Some(error).filter(is_rejection));
+    }
+}
+
+fn is_rejection(error: &BackendError) -> bool {
+    error.kind() == BackendErrorKind::Rejected
 }
 
 impl Connected {
     /// Connects `client`, and returns once the server has replied to fred's handshake.
-    pub(crate) async fn new(client: Client) -> FredResult<Self> {
+    async fn new(client: Client) -> FredResult<Self> {
         let (mut task, mut router) = (None, None);
         tokio::select! {
             // fred notifies only the tasks that are already waiting, so poll `wait_for_connect` before the
@@ -200,18 +186,14 @@ impl Drop for RouterTask {
 
 /// Returns a future that adds the command to the client's queue when it is first polled, and then waits for
 /// the reply.
-fn send_command(
+pub(crate) fn send_command(
     client: &Client,
     packed: Packed,
     timeout: Duration,
 ) -> impl Future<Output = FredResult<Value>> + Send + 'static {
     let options = Options {
-        // Send the command only once. A Cluster needs a second attempt to follow a `MOVED` reply, which is
-        // safe because the first server has not executed the command.
-        max_attempts: Some(if client.is_clustered() { 2 } else { 1 }),
-        // After an `ASK` reply, fred retries on the same server. Make it run out of redirections first, which
-        // fails only this command. Running out of attempts there would shut down the whole client.
-        max_redirections: Some(1),
+        // Only the lock manager may resend a command, because it knows whether a release has followed.
+        max_attempts: Some(1),
         // This timeout is the only way to make fred discard a queued command that it has not sent yet.
         timeout: Some(timeout.min(MAX_COMMAND_TIMEOUT)),
         // If the connection is lost, fail the command instead of keeping it for the next connection.
@@ -237,7 +219,7 @@ fn send_command(
 ///
 /// fred enforces a command's timeout only while the command's future is polled. If the caller drops this
 /// future early, the command therefore moves to a background task, so that it still times out.
-struct Sending {
+pub(crate) struct Sending {
     /// fred's future, or `None` once it has completed. It is boxed because it is large and expensive to move.
     command: Option<BoxFuture<FredResult<Value>>>,
     timeout: Duration,
@@ -245,10 +227,10 @@ struct Sending {
     runtime: Option<Handle>,
 }
 
-type SendResult = Result<server::Value, BackendError>;
+pub(crate) type SendResult = Result<server::Value, BackendError>;
 
 impl Sending {
-    fn new(command: BoxFuture<FredResult<Value>>, timeout: Duration) -> Self {
+    pub(crate) fn new(command: BoxFuture<FredResult<Value>>, timeout: Duration) -> Self {
         Self { command: Some(command), timeout, runtime: None }
     }
 }
@@ -332,12 +314,16 @@ pub(crate) fn first_step_timeout(config: &Config) -> Duration {
 
 /// Creates an unconnected client with the TCP options that locks need. `step_timeout` applies separately to
 /// connecting and to each handshake command.
-pub(crate) fn build_client(config: Config, step_timeout: Duration) -> Client {
+fn build_client(config: Config, step_timeout: Duration) -> Client {
     let keep_alive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
     // By default, the kernel waits more than a minute before it repeats an unanswered keepalive probe.
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos", windows))]
     let keep_alive = keep_alive.with_interval(KEEPALIVE_INTERVAL);
     let connection = ConnectionConfig {
+        // When fred follows an `ASK` redirection, it discards the next reply on that connection, so each command
+        // in flight receives the reply to another command. The limit must be set here, because 0 in a command's
+        // `Options` selects the client's value.
+        max_redirections: 0,
         connection_timeout: step_timeout,
         internal_command_timeout: step_timeout,
         tcp: TcpConfig {

@@ -12,6 +12,19 @@ use redlock_core::{BackendError, BackendErrorKind, redis as server};
 
 /// Converts a fred error into a `BackendError` of the appropriate kind.
 pub(crate) fn classify(error: Error) -> BackendError {
+    match error.details() {
+        // fred does not say whether the redirection was `MOVED` or `ASK`. After `MOVED`, it has reloaded its
+        // slot map.
+        REDIRECTED if *error.kind() == ErrorKind::Routing => {
+            let message = "the keys are being moved to another server of the Cluster (try again later)";
+            return BackendError::new(BackendErrorKind::Transient, message).unsent().rerouted();
+        }
+        ABANDONED => {
+            let message = "the connection was closed because the Cluster's primaries have changed";
+            return BackendError::new(BackendErrorKind::Indeterminate, message).rerouted();
+        }
+        _ => {}
+    }
     if let Some(line) = error_line(&error) {
         let mut classified = server::classify(line);
         if line.trim_start().starts_with(CLUSTER_DOWN) {
@@ -40,10 +53,14 @@ pub(crate) fn classify(error: Error) -> BackendError {
             BackendErrorKind::Indeterminate,
             "the server does not use TLS on this port (use a `redis://` URL)",
         ),
-        // Every server that received the request redirected it, so the request was not executed.
-        ErrorKind::Routing if error.details() == "Too many redirections." => (
+        ErrorKind::Sentinel if error.details().starts_with("Missing primary address") => (
             BackendErrorKind::Transient,
-            "the keys are being moved to another server of the Cluster (try again later)",
+            "no Sentinel reported a usable primary (check the Sentinels and `sentinelServiceName`)",
+        ),
+        // fred discards the reason why it could not use a Sentinel.
+        ErrorKind::Sentinel if error.details().starts_with("Failed to connect to all") => (
+            BackendErrorKind::Indeterminate,
+            "cannot connect or log in to any Sentinel (check the addresses and the Sentinels' password)",
         ),
         // Assume the worst for any other error: the server may have executed the request.
         _ => (BackendErrorKind::Indeterminate, "connection failed"),
@@ -133,9 +150,13 @@ pub(crate) fn error_line(error: &Error) -> Option<&str> {
     }
     let code = line.split(' ').next().unwrap_or_default();
     let has_code = !code.is_empty() && code.bytes().all(|letter| letter.is_ascii_uppercase());
-    (has_code || *error.kind() == ErrorKind::Unknown).then_some(line)
+    (has_code || *error.kind() == ErrorKind::Unknown && line != ABANDONED).then_some(line)
 }
 
+/// fred's error for a command that a server of a Cluster has redirected instead of executing it.
+const REDIRECTED: &str = "Too many redirections.";
+/// fred's error for a command in flight to a server that is no longer a primary in the reloaded slot map.
+const ABANDONED: &str = "Too many failed write attempts.";
 /// The error code that makes fred close the connection and fail every request in flight with the same error.
 /// The server may have executed some of those requests, or may still do so, so their outcome is
 /// indeterminate.
@@ -229,7 +250,7 @@ mod tests {
             ErrorKind::Backpressure,
             ErrorKind::Unknown,
         ] {
-            let error = classify(Error::new(kind.clone(), "Too many failed write attempts."));
+            let error = classify(Error::new(kind.clone(), "Something went wrong."));
             assert_eq!(error.kind(), BackendErrorKind::Indeterminate, "{kind:?}");
         }
     }

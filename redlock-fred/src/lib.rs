@@ -17,6 +17,7 @@
 
 mod backend;
 mod backlog;
+mod caller_managed;
 mod connection;
 mod error;
 #[cfg(fuzzing)]

@@ -17,7 +17,7 @@ use redlock_core::{
 use tokio::sync::broadcast::{Receiver, error::RecvError};
 
 use crate::{
-    connection::{Connected, Connection, build_client, first_step_timeout},
+    connection::{Connection, connect_within, first_step_timeout},
     error::classify_connect_error,
 };
 
@@ -33,9 +33,8 @@ pub(crate) fn tracking(mut config: Config) -> Tracking<Connection> {
 /// Connects, and spawns a task that forwards invalidations to `reports` until the connection ends.
 async fn connect(config: Config, reports: Reports) -> Result<Connection, BackendError> {
     let step_timeout = first_step_timeout(&config);
-    let client = build_client(config, step_timeout);
-    let invalidations = client.invalidation_rx();
-    let connected = Connected::new(client).await.map_err(classify_connect_error)?;
+    let connected = connect_within(config, step_timeout, classify_connect_error).await?;
+    let invalidations = connected.client.invalidation_rx();
     let mut ended = connected.ended();
     tokio::spawn(async move {
         tokio::select! {

@@ -92,13 +92,15 @@ impl<C> Connection<C> {
         if let Some(line) = error_line(&error) {
             return Ok(server::Value::Error(line));
         }
-        let is_disconnected = match self {
+        Err(match self {
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) => ordered_cluster::is_task_ended(&error),
-            _ => error.is_unrecoverable_error(),
-        };
-        let error = classify(error);
-        Err(if is_disconnected { error.disconnected() } else { error })
+            Self::Cluster(_) if ordered_cluster::is_task_ended(&error) => classify(error).disconnected(),
+            _ if !error.is_unrecoverable_error() => classify(error),
+            // Only the connection to one server of the Cluster has broken, and redis-rs replaces it.
+            #[cfg(feature = "cluster")]
+            Self::Cluster(_) => classify(error).rerouted(),
+            _ => classify(error).disconnected(),
+        })
     }
 }
 

@@ -49,6 +49,10 @@ pub(crate) fn classify(error: RedisError) -> BackendError {
             BackendErrorKind::Indeterminate,
             "the server does not use TLS on this port (use a `redis://` URL)",
         ),
+        ErrorKind::ClusterConnectionNotFound => (
+            BackendErrorKind::Indeterminate,
+            "connection failed (check that the addresses in `CLUSTER SLOTS` are reachable)",
+        ),
         ErrorKind::UnexpectedReturnType => {
             (BackendErrorKind::Indeterminate, "the server sent a reply of an unexpected type")
         }

@@ -61,6 +61,7 @@ mod runtimes {
 mod servers {
     mod acl;
     mod cluster;
+    mod cluster_errors;
     mod conformance;
     mod duplicate_servers;
     mod errors;
@@ -68,7 +69,10 @@ mod servers {
     mod fencing;
     mod fred_backlog;
     mod fred_cluster;
+    mod fred_replies;
+    mod fred_sentinel;
     mod handover;
+    mod idle_failover;
     mod inspecting;
     mod leader;
     mod locking;

@@ -170,11 +170,11 @@ impl<'a, C: ClientConnection> Call<'a, C> {
     /// Handles the denial of `SET` or `EVALSHA` by a server whose probe had reported that it allows them.
     ///
     /// A proxy may have switched to another server, so the link falls back to sending full scripts. The error
-    /// is marked as unsent and disconnected, which makes the lock manager resend the request. Only the lock
+    /// is marked as unsent and rerouted, which makes the lock manager resend the request. Only the lock
     /// manager can resend safely, because it knows whether a release has been sent in the meantime.
     pub(super) fn handle_denial(&self, error: &BackendError) -> BackendError {
         self.link.server(|server| server.fall_back_to_full_scripts());
-        retryable_denial(error).unsent().disconnected()
+        retryable_denial(error).unsent().rerouted()
     }
 
     /// Returns the error for a reply that does not fit its command, and stops trusting the connection with

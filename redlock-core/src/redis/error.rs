@@ -80,6 +80,22 @@ pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendErr
     BackendError::new(BackendErrorKind::Rejected, message)
 }
 
+/// Converts an error reply into the error of a request, for a connection that may lead to a Cluster or only to
+/// a single server.
+///
+/// A former primary executes nothing, and its refusal makes the link or the Cluster client look for the new
+/// primary. The lock manager is told so, and resends the request unless a release has followed it.
+pub(super) fn of_request(error: ServerError, is_single_server: bool) -> BackendError {
+    let code = error.message.split(' ').next().unwrap_or_default();
+    if WRONG_SERVER.contains(&code) || code == "MOVED" && !is_single_server {
+        BackendError::from(error).unsent().rerouted()
+    } else if is_single_server || code == "CROSSSLOT" {
+        of_single_server(error.into(), OPEN_CLUSTER)
+    } else {
+        error.into()
+    }
+}
+
 /// Classifies a server's error reply, so that a backend knows whether to retry and whether to reconnect.
 ///
 /// Pass the text of the reply without the leading `-` of the Redis protocol. The result has one of three
@@ -243,6 +259,10 @@ const MAX_MESSAGE_CHARS: usize = 256;
 /// The advice that is added to a `CROSSSLOT` error.
 const HASH_TAG_HINT: &str =
     "give all names in a lock the same hash tag, as in {deploy}:shop and {deploy}:database";
+/// The advice in the error for a server that turns out to be part of a Cluster. The `redlock` command prints
+/// the same error but does not support Clusters, so the text addresses its users too.
+const OPEN_CLUSTER: &str =
+    "in the library, use `open_cluster` or `redis-cluster://`; the redlock command needs standalone servers";
 /// The error codes that show that the server is part of a Redis Cluster.
 const CLUSTER_CODES: [&str; 3] = ["MOVED", "ASK", "CROSSSLOT"];
 /// The error codes that mean that the connection leads to the wrong server, such as a primary that has become

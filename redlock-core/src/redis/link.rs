@@ -24,7 +24,7 @@ use futures_util::{
 use super::{
     command::Command,
     dialect::Dialect,
-    error::{Connection, classify, of_single_server},
+    error::{Connection, classify, of_request},
     known_server::{KnownServer, now},
     reconnect::Reconnect,
     reply::Value,
@@ -474,10 +474,7 @@ impl<C: ClientConnection> Link<C> {
         }
         drop(state);
         match server_error {
-            Some(server_error) if self.leads_to == LeadsTo::Server => {
-                Err(of_single_server(server_error.into(), OPEN_CLUSTER))
-            }
-            Some(server_error) => Err(server_error.into()),
+            Some(server_error) => Err(of_request(server_error, self.leads_to == LeadsTo::Server)),
             None => reply,
         }
     }
@@ -587,6 +584,11 @@ impl<C: ClientConnection> ConnectAttempt<C> {
                     };
                     let message = format!("connection failed{hint}");
                     error = BackendError::new(BackendErrorKind::Indeterminate, message).caused_by(&error);
+                } else if self.link.leads_to == LeadsTo::Cluster
+                    && state.connection_count == 0
+                    && error.kind() == BackendErrorKind::Indeterminate
+                {
+                    error = error.with_advice(CLUSTER_ADVICE);
                 }
                 let error = error.unsent();
                 state.connect_error = Some(error.clone());
@@ -655,8 +657,6 @@ const NO_CONNECTION: u64 = 0;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How much longer a connection attempt may continue in the background after `CONNECT_TIMEOUT`.
 const OVERDUE_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The advice in the error for a server that turns out to be part of a Cluster. The `redlock` command prints
-/// the same error but does not support Clusters, so the text addresses its users too.
-const OPEN_CLUSTER: &str =
-    "in the library, use `open_cluster` or `redis-cluster://`; the redlock command needs standalone servers";
+/// The advice in the error for a Cluster to which the link has never connected.
+const CLUSTER_ADVICE: &str =
+    "check that the addresses in `CLUSTER SLOTS` are reachable, and whether the ports require TLS";

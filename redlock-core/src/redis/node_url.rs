@@ -160,10 +160,7 @@ pub enum InvalidUrl {
     ///
     /// The field holds the parameter's name if that name is well known, such as `db`. For any other name the
     /// field is `None`, because the name could be part of a password.
-    #[error(
-        "the query contains {}, which is not supported; use scheme://user:password@host:port/database",
-        .0.map_or_else(|| "an unknown parameter".to_owned(), |name| format!("the parameter `{name}`"))
-    )]
+    #[error("{}", unknown_parameter(*.0))]
     UnknownParameter(Option<&'static str>),
     /// The query repeats this parameter, and the client library would use only one of the values.
     #[error("the query contains the parameter `{0}` more than once")]
@@ -219,6 +216,18 @@ fn check_path(path: &str, meaning: Path) -> Result<(), InvalidUrl> {
         Path::Database => parse_digits(&path[1..]).map(drop).ok_or(InvalidUrl::Database),
         Path::None => Err(InvalidUrl::Path),
     }
+}
+
+/// Returns the message for [`InvalidUrl::UnknownParameter`].
+fn unknown_parameter(name: Option<&str>) -> String {
+    let parameter =
+        name.map_or_else(|| "an unknown parameter".to_owned(), |name| format!("the parameter `{name}`"));
+    let advice = if matches!(name, Some("sentinelUsername" | "sentinelPassword")) {
+        "it needs a `redis-sentinel://` URL and the `sentinel-auth` feature of redlock-fred"
+    } else {
+        "use scheme://user:password@host:port/database"
+    };
+    format!("the query contains {parameter}, which is not supported; {advice}")
 }
 
 /// Checks that the scheme supports every query parameter, and that only list parameters are repeated.
@@ -357,6 +366,9 @@ mod tests {
         let text = |error: InvalidUrl| OpenError::from(error).to_string();
         let named = text(InvalidUrl::UnknownParameter(Some("db")));
         assert!(named.starts_with("invalid URL: the query contains the parameter `db`, which"), "{named}");
+        assert!(
+            text(InvalidUrl::UnknownParameter(Some("sentinelPassword"))).contains("`sentinel-auth` feature")
+        );
         let other = text(InvalidUrl::UnknownParameter(None));
         assert!(other.starts_with("invalid URL: the query contains an unknown parameter, which"), "{other}");
         assert_eq!(text(InvalidUrl::Port), "invalid URL: the port must be a number from 1 to 65535");

@@ -2,7 +2,11 @@
 //! retried and cleaned up. The tests run on in-memory nodes in simulated time, so they can assert exact
 //! durations. They imitate a competing client by setting a key to "other" directly on a node.
 
-use std::{collections::BTreeSet, sync::Mutex, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use redlock_core::{
     BackendError, BackendErrorKind, Error, Lock, LockBackend, MemoryBackend, Redlock, Resources, Runtime,
@@ -163,6 +167,37 @@ fn request_is_resent_once_after_a_disconnect() {
             // removed the keys itself or they had expired, so `unlock` returns an error.
             assert_eq!(unlocked.is_ok(), !runs_request, "{unlocked:?}");
             harness.assert_free("x");
+        });
+    }
+}
+
+/// Each case lists the failures of successive tries, of which `r` is a refusal by a former primary and `d` is
+/// a broken connection, and then the number of acquire requests that the node receives.
+#[test]
+fn request_is_resent_once_after_a_refusal_and_once_after_a_disconnect() {
+    for (failures, tries) in [("r", 2), ("rr", 2), ("dd", 2), ("dr", 3), ("rd", 3), ("drd", 3), ("rdr", 3)] {
+        Harness::new(1).test(async |harness| {
+            let sent = Arc::new(Mutex::new(0));
+            let redlock = harness.redlock_over(|node| {
+                let sent = sent.clone();
+                Interceptor::new(node, move |verb, request| {
+                    if verb != "acquire" {
+                        return request;
+                    }
+                    let mut sent = sent.lock().unwrap();
+                    *sent += 1;
+                    let error = match failures.chars().nth(*sent - 1) {
+                        Some('r') => {
+                            BackendError::new(BackendErrorKind::Transient, "MOVED").unsent().rerouted()
+                        }
+                        Some(_) => BackendError::new(BackendErrorKind::Indeterminate, "reset").disconnected(),
+                        None => return request,
+                    };
+                    Box::pin(async { Err(error) })
+                })
+            });
+            let is_locked = redlock.try_lock("x", s(10)).await.is_ok();
+            assert_eq!((*sent.lock().unwrap(), is_locked), (tries, tries > failures.len()), "{failures}");
         });
     }
 }

@@ -135,7 +135,7 @@ async fn resources_in_different_slots_are_rejected_with_crossslot() {
 }
 
 /// The first request after a slot has moved fails with `MOVED` and writes nothing. The next request goes to
-/// the slot's new owner.
+/// the slot's new owner, and the lock manager sends it within the same attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_slot_fails_one_request_and_the_next_succeeds() {
     let cluster = Cluster::start(3, &[]);
@@ -155,8 +155,8 @@ async fn moved_slot_fails_one_request_and_the_next_succeeds() {
 
     cluster.move_slot(&key, 2);
     let lock =
-        manager_of(node).lock(&*key, TTL).await.expect("the second attempt should reach the new owner");
-    assert_eq!(lock.attempts(), 2);
+        manager_of(node).lock(&*key, TTL).await.expect("the resent request should reach the new owner");
+    assert_eq!(lock.attempts(), 1);
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 

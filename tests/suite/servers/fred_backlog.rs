@@ -21,6 +21,8 @@ const TTL: Duration = Duration::from_secs(600);
 
 async fn over_a_client(url: &str) -> FredBackend {
     let mut builder = Builder::from_config(Config::from_url(url).unwrap());
+    // `over` uses a Cluster client only with this setting.
+    builder.with_connection_config(|config| config.max_redirections = 0);
     let client = builder.set_policy(ReconnectPolicy::new_constant(0, 20)).build().unwrap();
     client.init().await.unwrap();
     FredBackend::over(client)

@@ -113,27 +113,6 @@ async fn client_switches_to_the_new_master_after_a_planned_failover() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reconnects_when_the_master_is_demoted_without_disconnecting() {
-    let watched = SentinelGroup::start(&[]);
-    let redlock = manager_of(open(&watched));
-    let lock = acquire_replicated_lock(&redlock, &watched).await;
-    // Swap the roles manually. Unlike a failover by the Sentinel, this leaves the client connected to the old
-    // master.
-    let (port, old_port) = (watched.servers[1].port().to_string(), watched.servers[0].port().to_string());
-    watched.sentinel.command::<()>(&["SENTINEL", "REMOVE", MASTER]);
-    watched.servers[1].command::<()>(&["REPLICAOF", "NO", "ONE"]);
-    watched.servers[0].command::<()>(&["REPLICAOF", "127.0.0.1", &port]);
-    watched.sentinel.command::<()>(&["SENTINEL", "MONITOR", MASTER, "127.0.0.1", &port, "1"]);
-    assert_ne!(port, old_port);
-
-    let failed = redlock.try_lock("new", TTL).await.unwrap_err();
-    assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
-    assert!(failed.to_string().contains("READONLY"), "{failed}");
-    wait_until_new_master_is_used(&redlock, &watched, SOON).await;
-    assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_switches_to_the_new_master_when_the_old_one_hangs() {
     let watched = SentinelGroup::start(&[]);
     let redlock = manager_of(open(&watched));

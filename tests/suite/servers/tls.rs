@@ -283,6 +283,18 @@ fn cluster_client_with_tls_works_as_a_node() {
     });
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn error_suggests_tls_for_a_cluster_that_has_never_replied() {
+    let server = TlsServer::start(&Authority::new(), "127.0.0.1", "no");
+    let address = format!("127.0.0.1:{}", server.port.number());
+    let redis_rs = RedisBackend::open_cluster([format!("redis://{address}")]).unwrap();
+    let fred = FredBackend::open(&format!("redis-cluster://{address}")).unwrap();
+    for node in [&redis_rs as &dyn LockBackend, &fred] {
+        let error = acquire_once(node).await.unwrap_err();
+        assert!(error.message().contains("require TLS"), "{error}");
+    }
+}
+
 #[test]
 fn open_tls_function_rejects_an_unencrypted_url_or_a_malformed_certificate() {
     let certificates = Authority::new().certificates(None);

@@ -1,0 +1,36 @@
+//! Decides which failures are worth sending a request again for.
+//!
+//! A connection that was idle during a restart or a failover fails on its next request, although the servers
+//! are healthy again. The request is therefore resent once after a broken connection, and once after a server
+//! has refused it without executing it. A Cluster client can need both, because it may learn of a crashed
+//! primary from the broken connection, and of the new primary only from a redirection.
+
+use crate::backend::BackendError;
+
+/// The resends that one request to one node has used up. This type does not know whether the request is still
+/// safe to send.
+#[derive(Default)]
+pub(super) struct Resends {
+    /// The error of an earlier try that the server may have executed.
+    unanswered: Option<BackendError>,
+    /// Whether an earlier try was refused without being executed.
+    was_refused: bool,
+}
+
+impl Resends {
+    /// Records a failed try, and returns whether another try is due.
+    pub(super) fn is_due_after(&mut self, error: &BackendError) -> bool {
+        if !error.is_worth_resending() {
+            false
+        } else if error.is_unsent() {
+            !std::mem::replace(&mut self.was_refused, true)
+        } else {
+            self.unanswered.replace(error.clone()).is_none()
+        }
+    }
+
+    /// Returns the error of an earlier try that the server may have executed.
+    pub(super) fn unanswered(&self) -> Option<&BackendError> {
+        self.unanswered.as_ref()
+    }
+}

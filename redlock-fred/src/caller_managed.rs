@@ -1,0 +1,128 @@
+//! Sends commands through a client that the application also uses, and verifies whose reply arrives.
+//!
+//! fred matches replies to commands by their order, and the application's commands can break that order. For
+//! example, fred discards any array of three values that begins with `message`, and it expects no reply to a
+//! `SUBSCRIBE` that the server then refuses. A lock request could therefore receive the grant that belongs to
+//! another request. To rule that out, a grant counts only if the reply itself identifies its request.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use fred::{clients::Client, interfaces::ClientLike, types::Value};
+use redlock_core::{
+    BackendError, BackendErrorKind, Runtime,
+    redis::{ClientConnection, Command, Value as Reply},
+};
+
+use crate::{
+    backlog::Backlog,
+    connection::{Connection, Packed, SendResult, Sending, send_command},
+};
+
+/// A client that the caller passed to `FredBackend::over`. The caller is responsible for connecting it.
+#[derive(Clone)]
+pub(crate) struct CallerManaged {
+    client: Client,
+    backlog: Backlog,
+}
+
+/// How a command's reply shows that it belongs to the command.
+pub(crate) enum Proof {
+    /// The script returns this unique tag together with its result.
+    Tag(String),
+    /// The command is the `SET NX GET` of a user who may not run scripts. It is sent twice, so that a grant
+    /// returns the lock token instead of nil.
+    Repetition,
+    /// The command is a native release, whose reply cannot grant a lock.
+    Unnecessary,
+}
+
+impl CallerManaged {
+    pub(crate) fn new(client: Client) -> Self {
+        Self { client, backlog: Backlog::default() }
+    }
+
+    /// Sends a command unless the backlog is full, and returns the reply that fred attributes to the command.
+    async fn send_unverified(&self, mut packed: Packed, timeout: Duration) -> SendResult {
+        let key = packed.arguments.get_mut(packed.first_key);
+        let reply_guard = key.map(|key| self.backlog.admit(key, self.client.is_clustered())).transpose()?;
+        let command = send_command(&self.client, packed, timeout);
+        let command = async move {
+            let reply = command.await;
+            drop(reply_guard);
+            reply
+        };
+        Sending::new(Box::pin(command), timeout).await
+    }
+}
+
+impl ClientConnection for CallerManaged {
+    type Packed = (Packed, Proof);
+
+    fn pack(command: &Command<'_>) -> (Packed, Proof) {
+        let mut packed = Connection::pack(command);
+        let proof = match command.script() {
+            Some(script) => {
+                let tag = format!("redlock:{}", NEXT_TAG.fetch_add(1, Ordering::Relaxed));
+                packed.arguments[0] = Value::from([BEFORE_SCRIPT, script, AFTER_SCRIPT].concat());
+                packed.arguments.push(Value::from(tag.as_str()));
+                Proof::Tag(tag)
+            }
+            None if command.name() == "SET" => Proof::Repetition,
+            None => Proof::Unnecessary,
+        };
+        (packed, proof)
+    }
+
+    async fn send(&mut self, (packed, proof): (Packed, Proof), timeout: Duration) -> SendResult {
+        match proof {
+            Proof::Tag(tag) => untag(self.send_unverified(packed, timeout).await?, &tag),
+            Proof::Repetition => {
+                let first = self.send_unverified(packed.clone(), timeout);
+                match tokio::join!(biased; first, self.send_unverified(packed, timeout)) {
+                    (Err(error), _) => Err(error),
+                    // The first command was executed, so the error must not claim that nothing was written.
+                    (Ok(Reply::Nil), Err(_) | Ok(Reply::Error(_))) | (_, Ok(Reply::Nil)) => Err(unverified()),
+                    (_, second) => second,
+                }
+            }
+            Proof::Unnecessary => self.send_unverified(packed, timeout).await,
+        }
+    }
+
+    fn runtime() -> Option<Arc<dyn Runtime>> {
+        Connection::runtime()
+    }
+}
+
+/// Returns the script's result if `reply` carries `tag`. An error reply has no tag, but grants nothing either.
+fn untag(reply: Reply, tag: &str) -> SendResult {
+    match reply {
+        Reply::Array(mut values) if matches!(&values[..], [Reply::Text(first), _] if first == tag.as_bytes()) => {
+            Ok(values.swap_remove(1))
+        }
+        Reply::Error(_) => Ok(reply),
+        _ => Err(unverified()),
+    }
+}
+
+fn unverified() -> BackendError {
+    let message =
+        "the reply may belong to another command of the fred client (use `FredBackend::from_client`)";
+    BackendError::new(BackendErrorKind::Indeterminate, message)
+}
+
+/// The source of tags. All nodes share it, because several nodes can use one client.
+static NEXT_TAG: AtomicU64 = AtomicU64::new(0);
+/// The Lua code that is put around a script. It takes the tag from the last argument, so the server caches one
+/// text for each script.
+const BEFORE_SCRIPT: &str = "local tag = table.remove(ARGV)\nlocal reply = (function()\n";
+const AFTER_SCRIPT: &str = "
+end)()
+if type(reply) == 'table' and reply.err then return reply end
+return {tag, reply or false}";

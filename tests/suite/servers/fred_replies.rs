@@ -1,0 +1,69 @@
+//! Tests that a lock never relies on the reply to another command. fred matches replies to commands by their
+//! order, and some commands of the application make it skip a reply or count one too many. Each test shifts
+//! the replies in this way on a client that the application shares with a node, and then tries a held lock.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use redlock_core::{Acquire, AcquireReply, LockBackend as _, Redlock, Resources, TokioRuntime};
+use redlock_fred::{
+    FredBackend,
+    fred::prelude::{Client, ClientLike as _, Config, KeysInterface as _},
+};
+use redlock_tests::harness::{s, server::Server};
+use rstest::rstest;
+
+const TTL: Duration = Duration::from_secs(600);
+
+/// Returns a server on which another client holds the lock `held`, and a client that is connected to it.
+async fn start() -> (Server, Client) {
+    let server = Server::start();
+    server.command::<()>(&["MSET", "held", "another client", "kind", "message", "a", "1", "b", "2"]);
+    let client = Client::new(Config::from_url(&server.url()).unwrap(), None, None, None);
+    client.init().await.unwrap();
+    (server, client)
+}
+
+/// fred mistakes an array of three values that begins with `message` for a pub/sub message, and discards it.
+/// Without scripts, the node acquires a lock with `SET`.
+#[rstest]
+#[tokio::test]
+async fn discarded_reply_of_the_application_does_not_grant_a_held_lock(
+    #[values(true, false)] has_scripts: bool,
+) {
+    let (server, client) = start().await;
+    let node = FredBackend::over(client.clone());
+    if !has_scripts {
+        if server.native_release_command().is_none() {
+            // This server version cannot release a lock without scripts, so the node never uses `SET`.
+            return;
+        }
+        server.command::<()>(&["ACL", "SETUSER", "default", "-@scripting"]);
+    }
+    let redlock =
+        Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(s(10)).build().unwrap();
+    redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
+
+    let (token, names) =
+        ("0".repeat(40).parse().unwrap(), ["first", "held", "last", "spare"].map(Resources::from));
+    let requests = names.iter().map(|name| node.acquire(Acquire::new(name, &token, TTL, s(2))));
+    let (_, replies) = tokio::join!(biased; client.mget::<(), _>(vec!["kind", "a", "b"]), join_all(requests));
+
+    assert!(!matches!(replies[1], Ok(AcquireReply::Granted)), "two holders");
+    let error = replies[1].as_ref().unwrap_err();
+    assert!(error.message().contains("another command"), "{error}");
+}
+
+#[tokio::test]
+async fn error_reply_reaches_a_request_over_the_applications_client() {
+    let (server, client) = start().await;
+    server.command::<()>(&["RPUSH", "list", "item"]);
+    server.command::<()>(&["SET", "{fenced}:fence", "not a counter"]);
+    let builder = Redlock::builder(TokioRuntime::current()).node(FredBackend::over(client));
+    let redlock = builder.node_timeout(s(10)).fenced().build().unwrap();
+    // The server raises the first error, and the script returns the second.
+    for (name, code) in [("list", "rejected: WRONGTYPE"), ("fenced", "rejected: FENCE")] {
+        let error = redlock.try_lock(name, TTL).await.unwrap_err();
+        assert!(error.to_string().contains(code), "{error}");
+    }
+}
