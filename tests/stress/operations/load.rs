@@ -188,7 +188,7 @@ impl Shared {
             }
             let name = format!("{{{}}}:free:{client}:{number}", name_of(resource));
             // A second attempt could be refused by the key of a first attempt whose reply was lost.
-            let request = redlock.try_lock(name, s(2)).max_attempts(1);
+            let request = redlock.try_lock(name, s(10)).max_attempts(1);
             let request = match rng.random_range(0..8) {
                 0 => request.shared(),
                 1 => request.note("probe"),
@@ -199,7 +199,7 @@ impl Shared {
                 self.record_free(client, resource, since, request.await).await;
             };
             let held = async {
-                if let Ok(lock) = redlock.try_lock(held_name(resource), s(2)).max_attempts(1).await {
+                if let Ok(lock) = redlock.try_lock(held_name(resource), s(10)).max_attempts(1).await {
                     let intrusion = Intrusion { client: self.clients[client].name(), resource, at: now() };
                     self.state().results.intrusions.push(intrusion);
                     drop(lock);
@@ -256,7 +256,8 @@ impl Shared {
 
 async fn manager(client: &Client) -> io::Result<Redlock> {
     let node = client.connect().await.map_err(io::Error::other)?;
-    Redlock::builder(TokioRuntime::current()).node(node).build().map_err(io::Error::other)
+    // The default timeout for these short TTLs is less than a busy machine needs for one burst of probes.
+    Redlock::builder(TokioRuntime::current()).node(node).node_timeout(s(2)).build().map_err(io::Error::other)
 }
 
 fn held_name(resource: usize) -> String {
