@@ -23,9 +23,11 @@ async fn settle(nodes: Arc<Nodes>, claim: Arc<Claim>, node: usize) {
     let ledger = &claim.ledger;
     // The deadline matters because a write never finishes if its runtime has stalled.
     let deadline = nodes.now() + nodes.timeout(ledger.ttl());
+    let mut interval = FIRST_POLL_INTERVAL;
     while ledger.is_write_in_flight(node) && nodes.now() < deadline {
         // Signalling the end of a write would add a cost to every lock, so this task polls instead.
-        nodes.runtime().sleep(POLL_INTERVAL).await;
+        nodes.runtime().sleep(interval.min(deadline.saturating_duration_since(nodes.now()))).await;
+        interval *= 2;
     }
     // A write without a reply may still be executed at any later time.
     if ledger.is_write_uncertain(node) || ledger.is_written(node) && !awaits_takeover(&nodes, &claim).await {
@@ -51,4 +53,5 @@ async fn awaits_takeover(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> bool {
     has_quorum
 }
 
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The interval doubles with each poll, so that a hung server causes only a few wake-ups.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(2);

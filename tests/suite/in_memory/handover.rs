@@ -221,6 +221,18 @@ fn receiver_retries_releases_for_as_long_as_keys_written_by_the_sender_may_exist
     });
 }
 
+/// The sender waits in the background for the write to the hung node, for up to one node timeout.
+#[test]
+fn transfer_with_a_hung_node_wakes_the_sender_only_a_few_times() {
+    let harness = Harness::new(3);
+    harness.nodes[2].stop();
+    let redlock = harness.redlock();
+    let _parts = harness.run(async { redlock.lock("x", s(60)).await.unwrap().into_parts() });
+    let mut steps = 0;
+    harness.sim.run_watched(harness.sleep(1_000), |_| steps += 1);
+    assert!(steps < 30, "{steps}");
+}
+
 #[test]
 fn transfer_replaces_the_old_token_on_a_node_missing_one_key() {
     Harness::new(3).test(async |harness| {
