@@ -47,7 +47,14 @@ impl Sent {
                 if let (Some(server), Err(_)) = (&server, &admitted) {
                     node.telemetry.server_risks(node.position, || settings.admission.risks(server));
                 }
-                node.telemetry.admission_checked(&*settings.runtime, node.position, admitted.as_ref().err());
+                // A request that has moved says nothing about whether the server can vote.
+                if admitted.is_ok() || !self.has_moved() {
+                    node.telemetry.admission_checked(
+                        &*settings.runtime,
+                        node.position,
+                        admitted.as_ref().err(),
+                    );
+                }
                 admitted?;
             }
             // A takeover has a new lock token and an empty ledger, so it has no vote to renew.
@@ -69,12 +76,17 @@ impl Sent {
         Ok(())
     }
 
+    /// Returns whether the request is now polled on another async runtime than the one that sent it.
+    fn has_moved(self) -> bool {
+        RuntimeId::current() != self.runtime
+    }
+
     /// Returns a lower bound on the uptime that the node's server had when the request was sent.
     fn uptime(self, node: &Node) -> Result<Duration, BackendError> {
         let uptime = node.backend.uptime()?;
         // A backend reports the uptime that the caller's connection has seen, and each runtime has a separate
         // connection. A connection that did not carry the reply may not have noticed a restart.
-        if RuntimeId::current() != self.runtime {
+        if self.has_moved() {
             let message =
                 "the server's uptime is not known yet, because the request moved to another runtime";
             return Err(BackendError::new(BackendErrorKind::Transient, message));

@@ -140,6 +140,21 @@ fn restarted_node_is_logged_when_it_loses_its_vote_and_when_it_regains_it() {
     assert!(reported.get("error").contains("may have lost earlier locks"), "{reported:?}");
 }
 
+/// The slow node's request is sent outside tokio and answered inside, as happens when it moves to a background
+/// task. Its grant does not count, but that says nothing about the server.
+#[test]
+fn request_that_moves_to_another_runtime_logs_no_missing_vote() {
+    let (harness, tokio) = (Harness::new(3), tokio::runtime::Builder::new_current_thread().build().unwrap());
+    let (_, capture) = Capture::of(&harness, async {
+        let redlock = harness.builder().max_ttl(s(30)).build().unwrap();
+        harness.nodes[2].delay_replies(ms(50));
+        let _lock = redlock.lock("x", s(10)).await.unwrap();
+        let _context = tokio.enter();
+        harness.sleep(100).await;
+    });
+    assert_eq!(capture.info_log(), [""; 0]);
+}
+
 #[test]
 fn replica_warning_is_logged_once_per_server() {
     let harness = Harness::new(3);
