@@ -120,12 +120,7 @@ pub(crate) fn printable(text: &str) -> String {
 /// ```
 #[must_use]
 pub fn without_secrets(text: &str) -> Option<String> {
-    let is_byte_list = |start: &usize| {
-        let list = text[start + 1..].bytes().take_while(|byte| byte.is_ascii_digit() || b", ".contains(byte));
-        // A list of up to 16 bytes may be an IP address.
-        list.filter(|byte| *byte == b',').count() >= 16 || text[..*start].ends_with("section end marker: ")
-    };
-    let bytes = text.match_indices('[').map(|(start, _)| start).find(is_byte_list);
+    let bytes = PEM_QUOTES.iter().filter_map(|words| Some(text.find(words)? + words.len())).min();
     let quotes = [
         (bytes, "(text withheld; check that the PEM file is complete and has its line breaks)"),
         (text.find("-----BEGIN"), "(PEM text withheld)"),
@@ -135,6 +130,10 @@ pub fn without_secrets(text: &str) -> Option<String> {
     Some(text[..start].to_owned() + remark)
 }
 
+/// The words after which the PEM parser quotes its input. It has two such errors, each with a `Display` and a
+/// `Debug` form.
+const PEM_QUOTES: [&str; 4] =
+    ["illegal section start: ", "section end marker: ", "IllegalSectionStart ", "MissingSectionEnd "];
 /// The number of characters after which an [`Excerpt`] is truncated. Typical names and error messages are
 /// shorter.
 const MAX_EXCERPT_CHARS: usize = 400;
@@ -240,6 +239,23 @@ mod tests {
         let shown = in_one_line("\u{202e}it's\u{1b}[2J\r\n\u{85}\u{2028} \"\u{e4}\"\0");
         assert_eq!(shown, "\\u{202e}it's\\u{1b}[2J \"\u{e4}\"\\0");
         assert_eq!(in_one_line(&shown), shown);
+    }
+
+    #[test]
+    fn only_the_pem_parsers_byte_lists_are_withheld() {
+        let bytes = format!("{:?}", b"a line that is long enough to be part of a key");
+        for quote in [
+            "illegal section start: ",
+            "missing section end marker: ",
+            "IllegalSectionStart { line: ",
+            "MissingSectionEnd { end_marker: ",
+        ] {
+            let harmless = without_secrets(&format!("cannot parse: {quote}{bytes}")).unwrap();
+            assert!(harmless.contains("line breaks") && !harmless.contains('['), "{harmless}");
+        }
+        // rustls prints the identifier of an RSA-PSS signature in this form.
+        let algorithm = format!("UnsupportedSignatureAlgorithmContext {{ signature_algorithm_id: {bytes} }}");
+        assert_eq!(without_secrets(&algorithm), None);
     }
 
     #[test]
