@@ -1,4 +1,5 @@
-//! Sends commands through a client that the application also uses, and verifies whose reply arrives.
+//! Sends commands through a client that the application also uses, and checks that each grant belongs to its
+//! request.
 //!
 //! fred matches replies to commands by their order, and the application's commands can break that order. For
 //! example, fred discards any array of three values that begins with `message`, and it expects no reply to a
@@ -35,9 +36,9 @@ pub(crate) struct CallerManaged {
 pub(crate) enum Proof {
     /// The script returns this unique tag together with its result.
     Tag(String),
-    /// The command is the `SET NX GET` of a user who may not run scripts. It is sent twice, so that a grant
-    /// returns the lock token instead of nil.
-    Repetition,
+    /// The command is the `SET NX GET` of a user who may not run scripts, and its grant is a plain nil. This
+    /// second command confirms a grant by returning the lock token.
+    Confirmation(Packed),
     /// The command is a native release, whose reply cannot grant a lock.
     Unnecessary,
 }
@@ -73,7 +74,14 @@ impl ClientConnection for CallerManaged {
                 packed.arguments.push(Value::from(tag.as_str()));
                 Proof::Tag(tag)
             }
-            None if command.name() == "SET" => Proof::Repetition,
+            None if command.name() == "SET" => {
+                // Every server that can release a lock without a script supports `IFEQ`. The command changes
+                // nothing, so it may safely arrive after the release.
+                let (key, token) = (packed.arguments[0].clone(), packed.arguments[1].clone());
+                let arguments =
+                    vec![key, token.clone(), "IFEQ".into(), token, "GET".into(), "KEEPTTL".into()];
+                Proof::Confirmation(Packed { arguments, ..packed })
+            }
             None => Proof::Unnecessary,
         };
         (packed, proof)
@@ -82,13 +90,19 @@ impl ClientConnection for CallerManaged {
     async fn send(&mut self, (packed, proof): (Packed, Proof), timeout: Duration) -> SendResult {
         match proof {
             Proof::Tag(tag) => untag(self.send_unverified(packed, timeout).await?, &tag),
-            Proof::Repetition => {
-                let first = self.send_unverified(packed.clone(), timeout);
-                match tokio::join!(biased; first, self.send_unverified(packed, timeout)) {
-                    (Err(error), _) => Err(error),
-                    // The first command was executed, so the error must not claim that nothing was written.
-                    (Ok(Reply::Nil), Err(_) | Ok(Reply::Error(_))) | (_, Ok(Reply::Nil)) => Err(unverified()),
-                    (_, second) => second,
+            Proof::Confirmation(confirmation) => {
+                let reply = self.send_unverified(packed, timeout).await?;
+                if !matches!(reply, Reply::Nil) {
+                    return Ok(reply);
+                }
+                let token = confirmation.arguments[1].clone();
+                match self.send_unverified(confirmation, timeout).await {
+                    Ok(Reply::Text(value)) if token.as_bytes() == Some(&value) => Ok(reply),
+                    Ok(Reply::Error(_)) | Err(_) => Err(BackendError::new(
+                        BackendErrorKind::Indeterminate,
+                        "the server did not confirm its grant",
+                    )),
+                    Ok(_) => Err(unverified()),
                 }
             }
             Proof::Unnecessary => self.send_unverified(packed, timeout).await,

@@ -52,9 +52,8 @@ pub(crate) struct Connected {
 struct RouterTask(AbortHandle);
 
 /// A command whose arguments have been converted into fred's values.
-#[derive(Clone)]
 pub(crate) struct Packed {
-    name: &'static str,
+    pub(crate) name: &'static str,
     pub(crate) arguments: Vec<Value>,
     /// The position of the first key among the arguments.
     pub(crate) first_key: usize,
@@ -97,9 +96,10 @@ pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> 
     connected.map(|connected| Connection(Arc::new(connected)))
 }
 
-/// Connects with `step_timeout` as the limit for each step, and gives each Sentinel a turn at the head of the
-/// list. fred asks only the first Sentinel that accepts a connection, even if that Sentinel hangs or does not
-/// know the primary.
+/// Connects, with `step_timeout` as the limit for each step.
+///
+/// fred asks only the first Sentinel that accepts a connection, even if that Sentinel hangs or does not know the
+/// primary. After a failure, this function therefore rotates the list, until each Sentinel has been first.
 pub(crate) async fn connect_within(
     mut config: Config,
     step_timeout: Duration,

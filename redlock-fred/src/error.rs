@@ -16,7 +16,8 @@ pub(crate) fn classify(error: Error) -> BackendError {
         // fred does not say whether the redirection was `MOVED` or `ASK`. After `MOVED`, it has reloaded its
         // slot map.
         REDIRECTED if *error.kind() == ErrorKind::Routing => {
-            let message = "the keys are being moved to another server of the Cluster (try again later)";
+            let message =
+                "the keys are on another server of the Cluster, or are being moved (try again later)";
             return BackendError::new(BackendErrorKind::Transient, message).unsent().rerouted();
         }
         ABANDONED => {

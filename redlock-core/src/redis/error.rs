@@ -80,11 +80,11 @@ pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendErr
     BackendError::new(BackendErrorKind::Rejected, message)
 }
 
-/// Converts an error reply into the error of a request, for a connection that may lead to a Cluster or only to
-/// a single server.
+/// Converts an error reply into the error of a request. Set `is_single_server` if the connection cannot follow
+/// a Cluster's redirections.
 ///
-/// A former primary executes nothing, and its refusal makes the link or the Cluster client look for the new
-/// primary. The lock manager is told so, and resends the request unless a release has followed it.
+/// A former primary executes nothing, and its error makes the link or the Cluster client look for the new
+/// primary. Such an error is marked so that the lock manager resends the request.
 pub(super) fn of_request(error: ServerError, is_single_server: bool) -> BackendError {
     let code = error.message.split(' ').next().unwrap_or_default();
     if WRONG_SERVER.contains(&code) || code == "MOVED" && !is_single_server {

@@ -1,9 +1,9 @@
-//! Decides which failures are worth sending a request again for.
+//! Decides whether to resend a failed request.
 //!
 //! A connection that was idle during a restart or a failover fails on its next request, although the servers
-//! are healthy again. The request is therefore resent once after a broken connection, and once after a server
-//! has refused it without executing it. A Cluster client can need both, because it may learn of a crashed
-//! primary from the broken connection, and of the new primary only from a redirection.
+//! are healthy again. The request is therefore resent once after a broken connection, and once after an error
+//! that shows that the server did not execute it, such as `MOVED`. A Cluster client can need both, because it
+//! may learn of a crashed primary from the broken connection, and of the new primary only from a redirection.
 
 use crate::backend::BackendError;
 
@@ -13,8 +13,8 @@ use crate::backend::BackendError;
 pub(super) struct Resends {
     /// The error of an earlier try that the server may have executed.
     unanswered: Option<BackendError>,
-    /// Whether an earlier try was refused without being executed.
-    was_refused: bool,
+    /// Whether an earlier try failed without being executed.
+    was_turned_away: bool,
 }
 
 impl Resends {
@@ -23,7 +23,7 @@ impl Resends {
         if !error.is_worth_resending() {
             false
         } else if error.is_unsent() {
-            !std::mem::replace(&mut self.was_refused, true)
+            !std::mem::replace(&mut self.was_turned_away, true)
         } else {
             self.unanswered.replace(error.clone()).is_none()
         }

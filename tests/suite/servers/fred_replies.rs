@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Acquire, AcquireReply, LockBackend as _, Redlock, Resources, TokioRuntime};
+use redlock_core::{Acquire, AcquireReply, Error, LockBackend as _, Redlock, Resources, TokioRuntime};
 use redlock_fred::{
     FredBackend,
     fred::prelude::{Client, ClientLike as _, Config, KeysInterface as _},
@@ -51,7 +51,30 @@ async fn discarded_reply_of_the_application_does_not_grant_a_held_lock(
 
     assert!(!matches!(replies[1], Ok(AcquireReply::Granted)), "two holders");
     let error = replies[1].as_ref().unwrap_err();
-    assert!(error.message().contains("another command"), "{error}");
+    assert!(error.message().contains("another command") || !has_scripts, "{error}");
+}
+
+/// A holder can release its lock between a `SET` and the command that confirms the grant.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contention_over_the_applications_client_causes_no_other_error() {
+    let server = Server::start();
+    if server.native_release_command().is_some() {
+        server.command::<()>(&["ACL", "SETUSER", "default", "-@scripting"]);
+    }
+    let contend = async |number: usize| {
+        let client = Client::new(Config::from_url(&server.url()).unwrap(), None, None, None);
+        client.init().await.unwrap();
+        let builder = Redlock::builder(TokioRuntime::current()).node(FredBackend::over(client));
+        let redlock = builder.node_timeout(s(10)).build().unwrap();
+        drop(redlock.lock(format!("warm {number}"), TTL).await.unwrap());
+        for _ in 0..100 {
+            match redlock.try_lock("contended", TTL).await {
+                Ok(lock) => drop(lock.unlock().await.unwrap()),
+                Err(error) => assert!(matches!(error, Error::Contended(_)), "{error}"),
+            }
+        }
+    };
+    join_all((0..6).map(contend)).await;
 }
 
 #[tokio::test]
