@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::GRACE;
+use super::order::GRACE;
 use crate::error::FailedRound;
 
 /// What the attempts of one queue have found out so far.
