@@ -3,7 +3,7 @@
 //! [`attempt`] makes one attempt, following the five steps of the published algorithm. [`acquire`] repeats
 //! attempts until one succeeds or the call gives up, and leaves all waiting between them to [`Waiting`].
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use crate::{
     acquire_params::AcquireParams,
@@ -27,8 +27,7 @@ pub(crate) async fn acquire(manager: &Manager, params: &AcquireParams) -> Result
             Ok(won) => {
                 let ticket = waiting.record_acquired(won.took);
                 let lock = Lock::new(&manager.nodes, won, params.ttl, &params.hold, ticket);
-                // If this call was blocking new readers while it waited, it no longer needs to.
-                waiting.hold_readers_back(Duration::ZERO).await;
+                waiting.stop_waiting().await;
                 return Ok(lock.with_earlier_attempts(waiting.attempts.made - 1).with_note_sent().await);
             }
             Err(failed) => box_cold(waiting.until_next_attempt(failed)).await?,
