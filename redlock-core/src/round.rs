@@ -32,6 +32,7 @@ pub(crate) mod held;
 pub(crate) mod inspection;
 pub(crate) mod ledger;
 pub(crate) mod node;
+mod node_request;
 pub(crate) mod nodes;
 pub(crate) mod reaper;
 pub(crate) mod request;

@@ -13,7 +13,8 @@ use crate::{
         claim::Claim,
         cleanup::{PendingRelease, Queue},
         node::Node,
-        request::{Action, NodeRequest, Request},
+        node_request::NodeRequest,
+        request::{Action, Request},
     },
     runtime::within,
 };

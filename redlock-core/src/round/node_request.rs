@@ -1,0 +1,150 @@
+//! Sends a round's request to a single node.
+//!
+//! `NodeRequest` checks with the claim's ledger that the request may be sent, calls the backend, and resends
+//! after a broken connection or a failover. It then records the outcome in the ledger, in the node's health and in
+//! the telemetry. If the node may not vote, its grant reaches the round as a failure.
+
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use crate::{
+    backend::BackendError,
+    error::reply::{NodeOutcome, NodeReply},
+    round::{
+        node::{InFlightRequest, Node},
+        request::{Action, BackendCall, Request},
+        resend::Resends,
+        voting::Sent,
+    },
+    telemetry::Moment,
+};
+
+/// The part of a round that concerns one node: its request, from the first poll until the reply or timeout.
+pub(crate) struct NodeRequest<'a> {
+    node: &'a Arc<Node>,
+    /// All nodes of the round, which are needed to compare their backlogs with the backlog of `node`.
+    nodes: &'a [Arc<Node>],
+    request: &'a Request,
+    /// The state of the request once it has been sent, which happens at the first poll.
+    started: Option<Started<'a>>,
+}
+
+/// The result of a request to one node.
+pub(crate) struct Finished {
+    pub(crate) reply: NodeReply,
+    /// Whether unwanted keys may remain on the node, so that the caller has to schedule another release.
+    pub(crate) needs_release: bool,
+    /// Whether the keys still have to be released or shortened, and the request's runtime has shut down. That
+    /// runtime's connection is closed, so the caller has to repeat the cleanup on another runtime.
+    pub(crate) was_interrupted: bool,
+}
+
+/// The state of a request that has been sent.
+struct Started<'a> {
+    /// The backend's future. It is `None` before the backend is called and after it has replied.
+    call: Option<BackendCall<'a>>,
+    resends: Resends,
+    start: Moment,
+    /// What the admission rules need to know about the request, or `None` if they are turned off.
+    sent: Option<Sent>,
+    in_flight: InFlightRequest,
+}
+
+impl<'a> NodeRequest<'a> {
+    pub(crate) fn new(node: &'a Arc<Node>, nodes: &'a [Arc<Node>], request: &'a Request) -> Self {
+        Self { node, nodes, request, started: None }
+    }
+
+    /// Drives the request. The first poll calls the backend.
+    ///
+    /// A panic in the backend is reported as a failure of this node, so that it cannot end the round before
+    /// the other nodes have been handled.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Finished> {
+        let Self { node, nodes, request, started } = self;
+        if started.is_none()
+            && let Err(outcome) = request.begin(node, nodes)
+        {
+            let reply = node.reply(outcome);
+            return Poll::Ready(Finished { reply, needs_release: false, was_interrupted: false });
+        }
+        let started = started.get_or_insert_with(|| Started {
+            call: None,
+            resends: Resends::default(),
+            start: Moment::now(&*node.settings.runtime),
+            sent: Sent::now(&node.settings),
+            in_flight: node.begin_request(),
+        });
+        let mut admitted = Ok(());
+        let polled = catch_unwind(AssertUnwindSafe(|| {
+            let polled = started.call.get_or_insert_with(|| request.call(node)).poll(node, cx);
+            if let Poll::Ready(reply) = &polled {
+                started.call = None;
+                if let (Some(sent), NodeOutcome::Granted) = (started.sent, &reply.outcome) {
+                    admitted = sent.admit_grant(request, node);
+                }
+            }
+            polled
+        }));
+        let mut reply = match polled {
+            Ok(Poll::Pending) => return Poll::Pending,
+            Ok(Poll::Ready(reply)) => reply,
+            Err(panic) => node.failed(BackendError::panicked(&*panic)),
+        };
+        if let NodeOutcome::Failed(error) = &reply.outcome
+            && started.resends.is_due_after(error)
+            && request.may_resend(node.position, error)
+        {
+            return self.poll(cx);
+        }
+        // A resent release may find nothing because the first try deleted the keys. `NotHeld` would claim
+        // that the lock was lost, so report that the outcome is unknown instead.
+        if let (NodeOutcome::NotHeld, Some(error)) = (&reply.outcome, started.resends.unanswered()) {
+            reply = node.failed(BackendError::new(error.kind(), GONE_AFTER_RECONNECTING).caused_by(error));
+        }
+        // Record the grant in the ledger even if it does not count as a vote, because the keys must be
+        // released.
+        let mut finished = self.finish(reply);
+        if let Err(error) = admitted {
+            finished.reply.outcome = NodeOutcome::Failed(error);
+        }
+        Poll::Ready(finished)
+    }
+
+    /// Cancels the request because its timeout has expired, and reports the node as failed.
+    pub(crate) fn time_out(&mut self) -> Finished {
+        let timeout_error = catch_unwind(AssertUnwindSafe(|| {
+            if let Some(started) = &mut self.started {
+                started.call = None;
+            }
+            self.node.backend.timed_out(self.request.timeout)
+        }));
+        self.finish(self.node.failed(timeout_error.unwrap_or_else(|panic| BackendError::panicked(&*panic))))
+    }
+
+    /// Records the reply in the node's health, in the telemetry and in the ledger.
+    fn finish(&self, mut reply: NodeReply) -> Finished {
+        let Self { node, request, started, .. } = self;
+        let outcome = &mut reply.outcome;
+        if let NodeOutcome::Failed(error) = outcome {
+            request.redact(error);
+        }
+        if let Some(started) = started {
+            let informative = node.record(outcome, request.timeout, &started.in_flight);
+            let (labels, now) =
+                ((node.position, request.verb(), &request.claim.token), Moment::now(&*node.settings.runtime));
+            node.telemetry.request_finished(labels, [started.start, now], outcome, informative);
+        }
+        let needs_release = request.end(node.position, outcome);
+        let needs_shortening =
+            matches!((&request.action, &reply.outcome), (Action::Shorten(_), NodeOutcome::Failed(_)));
+        let was_interrupted = (needs_release || needs_shortening)
+            && started.as_ref().is_some_and(|started| started.in_flight.origin.has_ended());
+        Finished { reply, needs_release, was_interrupted }
+    }
+}
+
+const GONE_AFTER_RECONNECTING: &str = "the keys were gone after reconnecting, so the lock was either released \
+     or already lost; the connection error was";
