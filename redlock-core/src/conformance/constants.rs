@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use super::verdict::Verdict;
-
 /// The default for [`Suite::slack`](super::Suite::slack): how long a request may overrun its timeout.
 ///
 /// The value is generous so that correct backends also pass on busy machines.
@@ -26,8 +24,3 @@ pub(super) const ITERATIONS: usize = 20;
 /// How long a check waits before it concludes that something did not happen, such as a dropped request taking
 /// effect.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(100);
-/// The verdict of a check that needs [`Suite::second`](super::Suite::second), if that was not set.
-pub(super) const NO_SECOND: Verdict = Verdict::Skipped("no second instance of the backend was given");
-/// The verdict of a timing check whose requests were delayed so much that their replies prove nothing. The
-/// suite responds by repeating the check with a longer TTL.
-pub(super) const TOO_SLOW: Verdict = Verdict::Skipped("the machine was too busy for a result");

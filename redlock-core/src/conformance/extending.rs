@@ -7,8 +7,8 @@
 
 use super::{
     case::Case,
-    constants::{LONG_TTL, TOO_SLOW},
-    verdict::{Outcome, Verdict},
+    constants::LONG_TTL,
+    verdict::{Outcome, TOO_SLOW, Verdict},
 };
 use crate::backend::AcquireReply;
 

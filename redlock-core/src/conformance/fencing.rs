@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::{
     case::Case,
-    constants::{LONG_TTL, TOO_SLOW},
-    verdict::{Outcome, Verdict},
+    constants::LONG_TTL,
+    verdict::{Outcome, TOO_SLOW, Verdict},
 };
 use crate::{
     backend::{AcquireReply, BackendErrorKind, FencedReply, ReleaseReply},

@@ -10,8 +10,8 @@ use futures_util::future::join;
 
 use super::{
     case::{Case, Holder},
-    constants::{LONG_TTL, TOO_SLOW},
-    verdict::{Outcome, Verdict},
+    constants::LONG_TTL,
+    verdict::{Outcome, TOO_SLOW, Verdict},
     watching,
 };
 use crate::backend::{AcquireReply, ReleaseReply};

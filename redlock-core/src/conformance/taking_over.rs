@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::{
     case::{Case, Exchange},
-    constants::{LONG_TTL, TOO_SLOW},
-    verdict::{Clause, Outcome, Verdict, Violation},
+    constants::LONG_TTL,
+    verdict::{Clause, Outcome, TOO_SLOW, Verdict, Violation},
 };
 use crate::backend::{AcquireReply, BackendErrorKind, ReleaseReply};
 
