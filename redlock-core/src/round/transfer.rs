@@ -30,16 +30,19 @@ async fn settle(nodes: Arc<Nodes>, claim: Arc<Claim>, node: usize) {
         interval *= 2;
     }
     // A write without a reply may still be executed at any later time.
-    if ledger.is_write_uncertain(node) || ledger.is_written(node) && !awaits_takeover(&nodes, &claim).await {
+    if ledger.is_write_uncertain(node)
+        || ledger.is_written(node) && !confirm_token_on_quorum(&nodes, &claim).await
+    {
         drop(nodes.release_from(&claim, vec![node]));
     }
 }
 
-/// Returns whether a quorum still has the claim's lock token.
+/// Asks all nodes, and returns whether a quorum still has the claim's lock token. If a failed node leaves that
+/// open, this function sleeps for one node timeout before it returns `false`.
 ///
-/// If so, no takeover has finished yet. The receiver will later replace or release the token on every node,
-/// which covers the writes that have finished by now.
-async fn awaits_takeover(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> bool {
+/// If a quorum has the token, no takeover has finished yet. The receiver will later replace or release the token
+/// on every node, which covers the writes that have finished by now.
+async fn confirm_token_on_quorum(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> bool {
     // Check the token with a minimal extension, which every backend supports and which never shortens a key.
     let ttl = claim.ledger.ttl();
     let (shortest, timeout) = (nodes.drift().ttl_for(Duration::ZERO, ttl), nodes.timeout(ttl));
