@@ -108,7 +108,8 @@ impl AcquireParams {
         })
     }
 
-    /// Returns whether the call waits in the lock manager's queue. A call that makes a single attempt does not.
+    /// Returns whether the call waits in the lock manager's queue. A call that makes a single attempt does
+    /// not.
     pub(crate) fn is_queued(&self) -> bool {
         !self.retry.is_single()
     }

@@ -114,7 +114,8 @@ impl ClientConnection for CallerManaged {
     }
 }
 
-/// Returns the script's result if `reply` carries `tag`. An error reply has no tag, but grants nothing either.
+/// Returns the script's result if `reply` carries `tag`. An error reply has no tag, but grants nothing
+/// either.
 fn untag(reply: Reply, tag: &str) -> SendResult {
     match reply {
         Reply::Array(mut values) if matches!(&values[..], [Reply::Text(first), _] if first == tag.as_bytes()) => {
@@ -133,8 +134,8 @@ fn unverified() -> BackendError {
 
 /// The source of tags. All nodes share it, because several nodes can use one client.
 static NEXT_TAG: AtomicU64 = AtomicU64::new(0);
-/// The Lua code that is put around a script. It takes the tag from the last argument, so the server caches one
-/// text for each script.
+/// The Lua code that is put around a script. It takes the tag from the last argument, so the server caches
+/// one text for each script.
 const BEFORE_SCRIPT: &str = "local tag = table.remove(ARGV)\nlocal reply = (function()\n";
 const AFTER_SCRIPT: &str = "
 end)()

@@ -1,7 +1,8 @@
 //! Opens fred connections, and implements the core's `ClientConnection` trait for them.
 //!
-//! A lock command that is sent late or twice can leave a key that blocks other clients. Each command therefore
-//! carries options that stop fred from resending it after a disconnect, or sending it after its timeout.
+//! A lock command that is sent late or twice can leave a key that blocks other clients. Each command
+//! therefore carries options that stop fred from resending it after a disconnect, or sending it after its
+//! timeout.
 
 use std::{
     future::poll_fn,
@@ -98,8 +99,9 @@ pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> 
 
 /// Connects, with `step_timeout` as the limit for each step.
 ///
-/// fred asks only the first Sentinel that accepts a connection, even if that Sentinel hangs or does not know the
-/// primary. After a failure, this function therefore rotates the list, until each Sentinel has been first.
+/// fred asks only the first Sentinel that accepts a connection, even if that Sentinel hangs or does not know
+/// the primary. After a failure, this function therefore rotates the list, until each Sentinel has been
+/// first.
 pub(crate) async fn connect_within(
     mut config: Config,
     step_timeout: Duration,
@@ -320,9 +322,9 @@ fn build_client(config: Config, step_timeout: Duration) -> Client {
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "macos", windows))]
     let keep_alive = keep_alive.with_interval(KEEPALIVE_INTERVAL);
     let connection = ConnectionConfig {
-        // When fred follows an `ASK` redirection, it discards the next reply on that connection, so each command
-        // in flight receives the reply to another command. The limit must be set here, because 0 in a command's
-        // `Options` selects the client's value.
+        // When fred follows an `ASK` redirection, it discards the next reply on that connection, so each
+        // command in flight receives the reply to another command. The limit must be set here, because 0 in a
+        // command's `Options` selects the client's value.
         max_redirections: 0,
         connection_timeout: step_timeout,
         internal_command_timeout: step_timeout,

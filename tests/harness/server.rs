@@ -219,7 +219,8 @@ impl Server {
         self.try_command(&["INFO", "replication"]).is_ok_and(|info: String| info.contains("role:master"))
     }
 
-    /// Waits until this server is a replica of `primary`, and has everything that `primary` has stored so far.
+    /// Waits until this server is a replica of `primary`, and has everything that `primary` has stored so
+    /// far.
     pub fn wait_for_replication_from(&self, primary: &Self) {
         let mut offset = None;
         wait_until("the replica has caught up", || {

@@ -1,4 +1,4 @@
-//! Remembers what the attempts of a wait queue have found, so that one attempt can answer for many calls.
+//! Remembers what the attempts of a wait queue have found, so that waiters can reuse a result.
 //!
 //! [`Findings`] knows whether the lock was last seen held, and how recent that knowledge is. It does not know
 //! which calls are waiting or whose turn it is.
@@ -111,8 +111,8 @@ impl Findings {
         self.final_attempt = self.final_attempt.max(Some(start));
     }
 
-    /// Returns the finding of a final attempt within the last `interval`. If there was none, returns
-    /// [`Finding::Unknown`], and records that the asking call now makes that attempt.
+    /// Returns the current finding if a final attempt began after `joined` and within the last `interval`.
+    /// Otherwise records a new final attempt, and returns [`Finding::Unknown`].
     pub(super) fn reuse_final_attempt(
         &mut self,
         joined: Instant,

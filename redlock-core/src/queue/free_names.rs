@@ -1,15 +1,16 @@
 //! Lets the `lock_any` and semaphore calls in a wait queue share one list of free names.
 //!
-//! The first call reads the state of all names, so that the calls behind it need not. [`FreeNames`] knows only
-//! what that call saw. It does not know whether a name is still free, or whether another call has reserved it.
+//! The first call asks the nodes which names are free, and later calls reuse the list. [`FreeNameList`] knows
+//! only what the first call saw. It does not know whether a name is still free, or whether a call has
+//! reserved it.
 
 use super::{Ticket, key::Kind};
 use crate::resources::Resources;
 
-/// The names that were free when a call last read their state from the nodes, and that no call has tried since.
-/// Other kinds of queue do not use the list.
+/// The names that were free when a call last read their state from the nodes, and that no call has tried
+/// since. Other kinds of queue do not use the list.
 #[derive(Default)]
-pub(super) struct FreeNames(Vec<Resources>);
+pub(super) struct FreeNameList(Vec<Resources>);
 
 impl Ticket {
     /// Assigns a new ticket to the queue of `lock_any` calls, which need only one of its names.

@@ -1,9 +1,9 @@
 //! Decides which wait queue a call joins.
 //!
-//! Calls share a queue only if they want the same names in the same way. A key knows neither the names
-//! themselves nor the state of its queue.
+//! Calls share a queue if their names, their kind of lock and their fencing option match. A key stores only a
+//! hash of the names, and knows nothing about the state of its queue.
 
-use std::hash::{BuildHasher, Hash, Hasher};
+use std::hash::{BuildHasher as _, Hash, Hasher, RandomState};
 
 use crate::resources::Resources;
 
@@ -30,7 +30,7 @@ pub(super) enum Kind {
 
 impl QueueKey {
     /// Returns the key for calls that want an exclusive lock on `resources`.
-    pub(super) fn exclusive(resources: &Resources, fenced: bool, hasher: &impl BuildHasher) -> Self {
+    pub(super) fn exclusive(resources: &Resources, fenced: bool, hasher: &RandomState) -> Self {
         let names = resources.iter().map(|name| hasher.hash_one(name)).fold(0, u64::wrapping_add);
         Self { names, kind: Kind::Exclusive, fenced }
     }
@@ -46,7 +46,7 @@ impl QueueKey {
 }
 
 impl Hash for QueueKey {
-    /// Hashes only the names, because every lock looks up its queue several times, and few queues share names.
+    /// Hashes only `names`, to keep lookups cheap. Few queues have the same names, so collisions are rare.
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.names.hash(state);
     }

@@ -1,8 +1,8 @@
 //! Decides whose turn it is in one wait queue.
 //!
-//! The calls wait in FIFO order for the *active* ticket, which passes through the [`Stage`]s of a lock: it gets
-//! its turn, makes an attempt, holds the lock and releases it. When the active ticket leaves, the oldest waiting
-//! call gets the turn. A call that stalls is skipped after [`GRACE`].
+//! The calls wait in FIFO order for the *active* ticket, which passes through the [`Stage`]s of a lock: it
+//! gets its turn, makes an attempt, holds the lock and releases it. When the active ticket leaves, the oldest
+//! waiting call gets the turn. A call that stalls is skipped after [`GRACE`].
 //!
 //! [`Order`] knows only ticket numbers, times and wakers. It knows nothing about errors, readers or backoff.
 
@@ -73,8 +73,8 @@ impl Order {
         self.has_holder() && self.active_until > Some(now)
     }
 
-    /// Adds a call, and returns whether it has to wait for other calls. If not, the call becomes active for an
-    /// attempt that takes at most `timeout`.
+    /// Adds a call, and returns whether it has to wait for other calls. If the queue was idle, the call
+    /// becomes active, and later calls wait at most `timeout` plus [`GRACE`] for its attempt.
     pub(super) fn join(&mut self, ticket: u64, now: Instant, timeout: Duration) -> bool {
         let is_behind = !self.is_idle();
         if is_behind {
@@ -86,7 +86,7 @@ impl Order {
         is_behind
     }
 
-    /// Adds a call if only a release is ahead of it, and returns whether the call was added.
+    /// Adds a call only if a release is in flight and no call is waiting. Returns whether the call was added.
     pub(super) fn join_behind_release(&mut self, ticket: u64, now: Instant) -> bool {
         let only_release_ahead =
             matches!(self.active, Some((_, Stage::Releasing))) && self.waiting.is_empty();
@@ -141,7 +141,8 @@ impl Order {
         Poll::Pending
     }
 
-    /// Makes the other calls wait for `ticket` until `until` at the latest, if it is the first or active ticket.
+    /// Makes the other calls wait for `ticket` until `until` at the latest, if it is the first or active
+    /// ticket.
     pub(super) fn block_others_until(&mut self, ticket: u64, until: Instant) {
         // An attempt out of turn does not become active, so that the first call keeps listening for release
         // notifications during that attempt.
@@ -160,11 +161,11 @@ impl Order {
 
     /// Makes `ticket` the active ticket, as the holder of a lock that is valid until `until`.
     ///
-    /// The ticket replaces any other active ticket. If that ticket belongs to an earlier holder, the earlier lock
-    /// must have expired.
+    /// The ticket replaces any other active ticket. If that ticket belongs to an earlier holder, the earlier
+    /// lock must have expired.
     pub(super) fn mark_held(&mut self, ticket: u64, now: Instant, until: Instant) {
-        // If another call has an attempt in flight, add it to the waiters, so that it stays ahead of the calls
-        // that arrived after it.
+        // If another call has an attempt in flight, add it to the waiters, so that it stays ahead of the
+        // calls that arrived after it.
         if let Some((other, Stage::Attempting)) = self.active.filter(|(active, _)| *active != ticket) {
             self.enqueue(other, now);
         }
@@ -173,7 +174,7 @@ impl Order {
             (Some((ticket, Stage::Holding)), Some(until), Some(now));
     }
 
-    /// Keeps the active `ticket` active during its release if no call is waiting, and returns whether it does.
+    /// If `ticket` is active and no call is waiting, moves it to [`Stage::Releasing`] and returns `true`.
     pub(super) fn begin_release(&mut self, ticket: u64) -> bool {
         let has_no_waiters = self.waiting.is_empty() && self.stage_of(ticket).is_some();
         if has_no_waiters {

@@ -1,8 +1,8 @@
 //! Lets the readers in a wait queue make their attempts in batches.
 //!
-//! Several readers can hold a lock at the same time, so a reader passes the turn on before its attempt instead
-//! of after its release. [`ReaderBatch`] limits how many such attempts are in flight. It does not know which
-//! readers hold the lock, or whether a writer is waiting.
+//! Several readers can hold a lock at the same time, so a reader passes the turn on before its attempt
+//! instead of after its release. [`ReaderBatch`] limits how many such attempts are in flight. It does not
+//! know which readers hold the lock, or whether a writer is waiting.
 
 use std::time::Instant;
 

@@ -54,14 +54,16 @@ impl<'a, C: ClientConnection> Call<'a, C> {
             let reply =
                 self.check_reply(&command, (number, reply)).map_err(|error| self.explain_error(error))?;
             if self.voting_keys.is_some() && self.link.has_replaced(number) {
-                // The new connection may lead to another server, which has to be probed before the reply can count.
+                // The new connection may lead to another server, which has to be probed before the reply can
+                // count.
                 return box_cold(self.run(pin!(ready(Ok(reply))))).await;
             }
             Ok(reply)
         }
     }
 
-    /// Returns the open connection and its number, unless the request needs a timer, a probe or a new connection.
+    /// Returns the open connection and its number, unless the request needs a timer, a probe or a new
+    /// connection.
     ///
     /// If the server behind that connection already knows the command's script, the command is changed to
     /// send the script's hash.

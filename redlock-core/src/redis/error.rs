@@ -80,8 +80,8 @@ pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendErr
     BackendError::new(BackendErrorKind::Rejected, message)
 }
 
-/// Converts an error reply into the error of a request. Set `is_single_server` if the connection cannot follow
-/// a Cluster's redirections.
+/// Converts an error reply into the error of a request. Set `is_single_server` if the connection cannot
+/// follow a Cluster's redirections.
 ///
 /// A former primary executes nothing, and its error makes the link or the Cluster client look for the new
 /// primary. Such an error is marked so that the lock manager resends the request.

@@ -362,7 +362,8 @@ impl<C: ClientConnection> Link<C> {
         (number, in_flight.receive(number, reply))
     }
 
-    /// Returns the open connection and its number, if there is one and `accept` returns `true` for its server.
+    /// Returns the open connection and its number, if there is one and `accept` returns `true` for its
+    /// server.
     pub(super) fn open_connection(
         &self,
         now: Instant,
@@ -494,7 +495,8 @@ pub(super) struct CancellationGuard<'a, C: ClientConnection> {
 }
 
 impl<C: ClientConnection> CancellationGuard<'_, C> {
-    /// Disarms the guard, and lets the link process a reply that arrived over the connection with this number.
+    /// Disarms the guard, and lets the link process a reply that arrived over the connection with this
+    /// number.
     pub(super) fn receive(
         self,
         number: u64,

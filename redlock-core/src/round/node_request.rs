@@ -1,8 +1,8 @@
 //! Sends a round's request to a single node.
 //!
 //! `NodeRequest` checks with the claim's ledger that the request may be sent, calls the backend, and resends
-//! after a broken connection or a failover. It then records the outcome in the ledger, in the node's health and in
-//! the telemetry. If the node may not vote, its grant reaches the round as a failure.
+//! after a broken connection or a failover. It then records the outcome in the ledger, in the node's health
+//! and in the telemetry. If the node may not vote, its grant reaches the round as a failure.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},

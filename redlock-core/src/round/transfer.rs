@@ -37,11 +37,11 @@ async fn settle(nodes: Arc<Nodes>, claim: Arc<Claim>, node: usize) {
     }
 }
 
-/// Asks all nodes, and returns whether a quorum still has the claim's lock token. If a failed node leaves that
-/// open, this function sleeps for one node timeout before it returns `false`.
+/// Asks all nodes, and returns whether a quorum still has the claim's lock token. If node failures make the
+/// result uncertain, sleeps for one node timeout and returns `false`.
 ///
-/// If a quorum has the token, no takeover has finished yet. The receiver will later replace or release the token
-/// on every node, which covers the writes that have finished by now.
+/// If a quorum has the token, no takeover has finished yet. The receiver will later replace or release the
+/// token on every node, which covers the writes that have finished by now.
 async fn confirm_token_on_quorum(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> bool {
     // Check the token with a minimal extension, which every backend supports and which never shortens a key.
     let ttl = claim.ledger.ttl();

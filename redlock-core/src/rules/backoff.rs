@@ -43,8 +43,8 @@ pub(crate) struct Contention {
     waiters_ahead: u8,
     /// The number of release notifications that the current call has received.
     releases_seen: u8,
-    /// The most releases that count as separate waiters. Many releases may come from a single client in a loop,
-    /// so the limit is twice the number that the previous call saw. After a split vote, only
+    /// The most releases that count as separate waiters. Many releases may come from a single client in a
+    /// loop, so the limit is twice the number that the previous call saw. After a split vote, only
     /// `MAX_COUNTED_RELEASES` applies.
     max_counted_releases: u8,
     /// Whether a minority of the nodes refused the previous lock when it was acquired.
@@ -71,9 +71,9 @@ pub(crate) enum Holder {
 impl Contention {
     /// Returns how long a new call should wait before its first attempt, after this client's own release.
     ///
-    /// A call that makes a single attempt does not let other waiters go first, because it has no retry with which
-    /// to get its own turn. It still pauses at the end of a streak, so that a loop of `try_lock` calls cannot
-    /// starve other clients.
+    /// A call that makes a single attempt does not let other waiters go first, because it has no retry with
+    /// which to get its own turn. It still pauses at the end of a streak, so that a loop of `try_lock` calls
+    /// cannot starve other clients.
     pub(crate) fn backoff_before_first_attempt(&mut self, now: Instant, is_single_attempt: bool) -> Duration {
         let Some((streak_start, released)) = self.streak else { return Duration::ZERO };
         let mut delay = Duration::ZERO;
@@ -88,8 +88,8 @@ impl Contention {
         (released + delay).saturating_duration_since(now)
     }
 
-    /// Returns whether another client has probably taken the lock by the end of the backoff. The call should then
-    /// watch the keys first, instead of making an attempt that would be refused.
+    /// Returns whether another client has probably taken the lock by the end of the backoff. The call should
+    /// then watch the keys first, instead of making an attempt that would be refused.
     pub(crate) fn expects_competitor(&self) -> bool {
         self.confidence > CONFIDENCE_AFTER_REFUSAL / 2
     }
@@ -119,8 +119,8 @@ impl Contention {
 
     /// Records that an attempt was refused after `rtt`.
     ///
-    /// If a release notification triggered the attempt, the call has lost a race, and `winner` describes who has
-    /// the lock now. Otherwise `winner` is `None`.
+    /// If a release notification triggered the attempt, the call has lost a race, and `winner` describes who
+    /// has the lock now. Otherwise `winner` is `None`.
     pub(crate) fn record_refusal(&mut self, rtt: Duration, winner: Option<Holder>) {
         self.measured_rtt = rtt;
         // Add one, because acquiring the lock will lower the confidence before the next call reads it.
@@ -134,7 +134,8 @@ impl Contention {
                 self.max_counted_releases = u8::MAX;
                 2 * (self.max_jitter + self.handoff_time())
             }
-            // The notification came from an extension, not from a release. Later notifications may be false too.
+            // The notification came from an extension, not from a release. Later notifications may be false
+            // too.
             Some(Holder::Same) => {
                 self.releases_seen = self.releases_seen.saturating_sub(1);
                 2 * (self.max_jitter + self.rtt())
@@ -167,9 +168,9 @@ impl Contention {
 
     /// Records that the client has released a lock that it acquired at `since`.
     ///
-    /// `is_disputed` means that a minority of the nodes refused the lock, which suggests that a competitor was
-    /// trying at the same time and may still be waiting. Repeated disputes count only once, because a node that
-    /// refuses every time probably has a leftover key.
+    /// `is_disputed` means that a minority of the nodes refused the lock, which suggests that a competitor
+    /// was trying at the same time and may still be waiting. Repeated disputes count only once, because a
+    /// node that refuses every time probably has a leftover key.
     pub(crate) fn record_released(&mut self, is_disputed: bool, since: Instant, now: Instant) {
         // The streak continues if this lock was acquired right after the previous one was released.
         let streak = self.streak.filter(|(_, released)| since <= *released + MAX_RTT + self.rtt());
@@ -185,8 +186,8 @@ impl Contention {
         self.measured_rtt.clamp(MIN_RTT, MAX_RTT)
     }
 
-    /// Returns the delay that lets this many waiters go first. It is capped, because the waiters may have left,
-    /// and the lock would then stay unused for the whole delay.
+    /// Returns the delay that lets this many waiters go first. It is capped, because the waiters may have
+    /// left, and the lock would then stay unused for the whole delay.
     fn delay_behind(&self, waiters: u8) -> Duration {
         (RTTS_PER_WAITER * u32::from(waiters) * self.rtt()).min(MAX_DELAY_HANDOFFS * self.handoff_time())
     }

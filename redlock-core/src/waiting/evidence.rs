@@ -85,7 +85,8 @@ impl Evidence {
             }
             (None, None) => FailedRound::out_of_time(),
         };
-        // An old refusal could name a holder that has left, so only the report of an outage shows such replies.
+        // An old refusal could name a holder that has left, so only the report of an outage shows such
+        // replies.
         let is_outage = failed.reason == FailureReason::NoQuorum;
         let is_shown = |known: &&NodeReply| is_outage || matches!(known.outcome, NodeOutcome::Failed(_));
         for reply in failed.replies.iter_mut().filter(|reply| matches!(reply.outcome, NodeOutcome::Pending)) {

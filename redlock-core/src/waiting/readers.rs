@@ -1,10 +1,12 @@
-//! Everything that shared locks change about waiting, both for readers and for the writer that waits for them.
+//! Everything that shared locks change about waiting, both for readers and for the writer that waits for
+//! them.
 //!
-//! Readers do not take turns: they pass through their queue in batches, and never back off. A writer that readers
-//! have refused blocks new readers with a *hold-back*, so that they cannot starve it.
+//! Readers pass through their queue in batches, and do not back off before their first attempt. A writer that
+//! readers have refused blocks new readers with a *hold-back*, so that they cannot starve it.
 //!
-//! [`Sharing`] knows whether its call is a reader, or a writer that has met readers. It does not know the call's
-//! retries or its error. For an exclusive lock that meets no reader, nothing here has any effect.
+//! [`Sharing`] knows whether its call is a reader, or a writer that has met readers. It does not know the
+//! call's retries or its error. An exclusive call is affected only if a node reports readers, or refuses
+//! without naming the holder.
 
 use std::time::{Duration, Instant};
 
@@ -19,12 +21,13 @@ use crate::{
     token::Token,
 };
 
-/// The part that shared locks play in one call.
+/// A call's state as a reader, or as a writer that waits for readers.
 pub(super) struct Sharing {
     is_reader: bool,
     /// Whether the call is a reader that waits in a queue. A call with a single attempt does not.
     is_queueing_reader: bool,
-    /// The lock token under which this call blocks new readers. It is set once readers may have refused the call.
+    /// The lock token under which this call blocks new readers. It is set once readers may have refused the
+    /// call.
     hold_back_token: Option<Token>,
 }
 
@@ -42,8 +45,8 @@ impl Sharing {
         if Self::new(params).is_queueing_reader { ticket.for_reader() } else { ticket }
     }
 
-    /// Returns whether the call takes turns with other processes, and so backs off and learns about contention.
-    /// Neither a reader nor a writer that has waited for readers does.
+    /// Returns whether the call backs off before its first attempt, and saves its contention for later calls.
+    /// This is false for a reader, and for a writer that readers may have refused.
     pub(super) fn takes_turns(&self) -> bool {
         !self.is_reader && !self.waits_for_readers()
     }
@@ -71,8 +74,8 @@ impl Sharing {
         }
     }
 
-    /// Returns whether the call is a writer that readers may have refused in the attempt `failed`. If so, that
-    /// attempt's lock token becomes the owner of the call's hold-back, unless the hold-back already has one.
+    /// Returns whether the call is a writer that readers may have refused in the attempt `failed`. The first
+    /// time that this is true, stores `token` as the owner of the hold-back.
     pub(super) fn meets_readers(
         &mut self,
         nodes: &Nodes,
@@ -89,15 +92,16 @@ impl Sharing {
         meets_readers
     }
 
-    /// Returns whether the call is a reader that a waiting writer has blocked in the attempt `failed`. Readers do
-    /// not block each other, so that is the only reason for a refusal while readers hold the lock.
+    /// Returns whether the call is a reader that a waiting writer has blocked in the attempt `failed`.
+    /// Readers do not block each other, so if only readers hold the lock, a waiting writer has caused the
+    /// refusal.
     pub(super) fn is_held_back(&self, failed: &FailedRound) -> bool {
         let was_refused_by = |readers| refusals(failed).any(|is_shared| is_shared == Some(readers));
         self.is_reader && was_refused_by(true) && !was_refused_by(false)
     }
 
-    /// Blocks new readers of `resources` for `length`. A length of zero lifts the block. Does nothing unless the
-    /// call waits for readers.
+    /// Blocks new readers of `resources` for `length`. A length of zero lifts the block. Does nothing unless
+    /// the call waits for readers.
     pub(super) async fn hold_back(
         &self,
         nodes: &Nodes,

@@ -51,13 +51,14 @@ impl<'a> ReleaseWatch<'a> {
         was_notified
     }
 
-    /// Sleeps for `backoff` so that other clients can acquire the lock first. If another client does, this waits
-    /// for its release and backs off again. Returns once a backoff has passed and the lock is still free.
+    /// Sleeps for `backoff` so that other clients can acquire the lock first. If another client does, this
+    /// waits for its release and backs off again. Returns once a backoff has passed and the lock is still
+    /// free.
     pub(crate) async fn let_others_go_first(&self, mut backoff: Duration, contention: &mut Contention) {
         while !backoff.is_zero() {
             self.nodes.runtime().sleep(backoff).await;
-            // A notification within about one round trip means that the keys were already free. A later one means
-            // that another client acquired the lock during the backoff, and has now released it.
+            // A notification within about one round trip means that the keys were already free. A later one
+            // means that another client acquired the lock during the backoff, and has now released it.
             let already_free_until = self.nodes.now() + contention.rtt() * 3 / 2;
             if !self.until_quorum_free(&[], MAX_TTL).await || self.nodes.now() <= already_free_until {
                 return;

@@ -9,8 +9,8 @@ use redlock_tests::{
     stress::operations::{Report, Target, run},
 };
 
-/// Runs busy clients while a Cluster is resharded, primaries fail over and Sentinels fail, and checks that the
-/// locks hold.
+/// Runs busy clients while a Cluster is resharded, primaries fail over and Sentinels fail, and checks that
+/// the locks hold.
 #[derive(Debug, Parser)]
 struct Arguments {
     /// How long to repeat the operations, in seconds; each operation is carried out at least once

@@ -72,7 +72,8 @@ impl OperatedCluster {
         self.wait_until_settled();
     }
 
-    /// Sends the replica of `shard` the `failover` command, and repeats it until the replica has been promoted.
+    /// Sends the replica of `shard` the `failover` command, and repeats it until the replica has been
+    /// promoted.
     fn promote(&mut self, shard: usize, failover: &[&str]) {
         let (primary, replica) = self.shards[shard];
         let (server, mut sent) = (&self.cluster.servers[replica], None);

@@ -1,5 +1,5 @@
-//! Tests the fred backend with Sentinels that are faulty or that refuse its login. `sentinel.rs` has the tests
-//! for redis-rs.
+//! Tests the fred backend with Sentinels that are faulty or that refuse its login. `sentinel.rs` has the
+//! tests for redis-rs.
 
 use std::time::Duration;
 

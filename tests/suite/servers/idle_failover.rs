@@ -29,7 +29,8 @@ struct IdleService {
 }
 
 impl IdleService {
-    /// Connects the processes. All their keys have the hash tag `{b}`, which is in the lowest third of the slots.
+    /// Connects the processes. All their keys have the hash tag `{b}`, which is in the lowest third of the
+    /// slots.
     async fn start(client: &Client) -> Self {
         let name = client.name();
         let manager = async || {

@@ -140,8 +140,8 @@ fn restarted_node_is_logged_when_it_loses_its_vote_and_when_it_regains_it() {
     assert!(reported.get("error").contains("may have lost earlier locks"), "{reported:?}");
 }
 
-/// The slow node's request is sent outside tokio and answered inside, as happens when it moves to a background
-/// task. Its grant does not count, but that says nothing about the server.
+/// The slow node's request is sent outside tokio and answered inside, as happens when it moves to a
+/// background task. Its grant does not count, but that says nothing about the server.
 #[test]
 fn request_that_moves_to_another_runtime_logs_no_missing_vote() {
     let (harness, tokio) = (Harness::new(3), tokio::runtime::Builder::new_current_thread().build().unwrap());
