@@ -22,22 +22,29 @@ use crate::{
 /// The Redis command that carries out one lock request.
 ///
 /// Each request is a single command, so it is atomic and takes one round trip. To send a command, write its
-/// [name](Self::name) followed by its [arguments](Self::arguments). All public constructors return an `EVAL`
-/// command, which every version of Redis and Valkey supports.
+/// [name](Self::name) followed by its [arguments](Self::arguments). A [`Node`](super::Node) creates the
+/// commands, and passes them to [`ClientConnection::pack`](super::ClientConnection::pack).
 ///
 /// # Examples
 ///
 /// ```
-/// use std::time::Duration;
-/// use redlock_core::{Extend, redis::{Argument, Command}};
+/// use redlock_core::redis::{Argument, Command};
 ///
-/// let (resources, token) = (["a", "b"].into(), "0".repeat(40).parse()?);
-/// let (ttl, timeout) = (Duration::from_secs(10), Duration::from_millis(500));
-/// let command = Command::extend(&Extend::new(&resources, &token, ttl, timeout));
-/// let arguments: Vec<_> = command.arguments().collect();
-/// assert_eq!((command.name(), arguments[1]), ("EVAL", Argument::Number(2)));
-/// assert_eq!(arguments[command.first_key()], Argument::Text("a"));
-/// assert_eq!(arguments[4..], [Argument::Text(token.as_str()), Argument::Number(10_000)]);
+/// fn words(command: &Command<'_>) -> Vec<String> {
+///     let word = |argument| match argument {
+///         Argument::Text(text) => text.to_owned(),
+///         Argument::Side(key) => key.to_string(),
+///         Argument::Number(number) => number.to_string(),
+///     };
+///     [command.name().to_owned()].into_iter().chain(command.arguments().map(word)).collect()
+/// }
+/// # use std::time::Duration;
+/// # let (resources, token) = (["a", "b"].into(), "0".repeat(40).parse()?);
+/// # let (ttl, timeout) = (Duration::from_secs(10), Duration::from_millis(500));
+/// # let command = Command::extend(&redlock_core::Extend::new(&resources, &token, ttl, timeout));
+/// # let words = words(&command);
+/// # assert_eq!([&words[0], &words[2], &words[1 + command.first_key()]], ["EVAL", "2", "a"]);
+/// # assert_eq!(words[5..], [token.as_str(), "10000"]);
 /// # Ok::<(), redlock_core::InvalidToken>(())
 /// ```
 #[derive(Clone, Copy)]
@@ -94,6 +101,7 @@ impl<'a> Command<'a> {
     /// The server replies 1 if every key is now held with the request's lock token. The server replies 0 if
     /// it refuses the request, for example because a key is held with another lock token. Interpret the reply
     /// with [`Reply::vote`].
+    #[doc(hidden)]
     #[must_use]
     pub fn acquire(request: &Acquire<'a>) -> Self {
         let script = pick_script(request.resources, &scripts::ACQUIRE_ONE, &scripts::ACQUIRE);
@@ -131,6 +139,7 @@ impl<'a> Command<'a> {
     ///
     /// The server replies 1 if the request's lock token held every key, and 0 otherwise. After a reply of 1,
     /// no key expires before the requested TTL has passed. Interpret the reply with [`Reply::vote`].
+    #[doc(hidden)]
     #[must_use]
     pub fn extend(request: &Extend<'a>) -> Self {
         let script = pick_script(request.resources, &scripts::EXTEND_ONE, &scripts::EXTEND);
@@ -144,6 +153,7 @@ impl<'a> Command<'a> {
 
     /// Returns the command that shortens a lock, so that its keys expire within the requested TTL. The server
     /// replies 1 if the request's lock token held every key, and 0 otherwise.
+    #[doc(hidden)]
     #[must_use]
     pub fn shorten(request: &Shorten<'a>) -> Self {
         let arguments = [Some(token_arg(request.token)), Some(millis_arg(request.ttl)), None];
@@ -155,6 +165,7 @@ impl<'a> Command<'a> {
     ///
     /// The server replies 1 if the request's lock token held every key, and 0 otherwise. In both cases, the
     /// server releases the keys that this lock token held.
+    #[doc(hidden)]
     #[must_use]
     pub fn release(request: &Release<'a>) -> Self {
         let script = pick_script(request.resources, &scripts::RELEASE_ONE, &scripts::RELEASE);
@@ -166,6 +177,7 @@ impl<'a> Command<'a> {
     ///
     /// The server replies 1 if the new token now holds every key for at least the requested TTL. It replies 0
     /// if any key held neither token. Interpret the reply with [`Reply::vote`].
+    #[doc(hidden)]
     #[must_use]
     pub fn replace(request: &Replace<'a>) -> Self {
         let arguments =
@@ -179,6 +191,7 @@ impl<'a> Command<'a> {
     /// If the request's lock token now holds every key, the server replies with the highest of the keys'
     /// fencing counters. The server replies 0 if another lock token holds a key. Interpret the reply with
     /// [`Reply::fenced`].
+    #[doc(hidden)]
     #[must_use]
     pub fn acquire_fenced(request: &AcquireFenced<'a>) -> Self {
         let script = pick_script(request.resources, &scripts::ACQUIRE_FENCED_ONE, &scripts::ACQUIRE_FENCED);
@@ -191,6 +204,7 @@ impl<'a> Command<'a> {
     ///
     /// If the request's lock token holds every key, the server replies with the highest of the keys'
     /// counters. Otherwise it replies 0. Interpret the reply with [`Reply::fenced`].
+    #[doc(hidden)]
     #[must_use]
     pub fn raise(request: &Raise<'a>) -> Self {
         let script = pick_script(request.resources, &scripts::RAISE_ONE, &scripts::RAISE);
@@ -204,6 +218,7 @@ impl<'a> Command<'a> {
     /// For the request's TTL, the server refuses new shared locks on those keys that currently have readers.
     /// A TTL of zero cancels an earlier request that had the same [`owner`](HoldBack::owner). The server
     /// replies 1 in both cases.
+    #[doc(hidden)]
     #[must_use]
     pub fn hold_back(request: &HoldBack<'a>) -> Self {
         let owner = request.owner.map_or(text_arg(""), token_arg);
@@ -220,6 +235,7 @@ impl<'a> Command<'a> {
     /// The server stores the note for every key that the request's lock token holds. If the request has no
     /// note, the server instead removes the notes that were written with this lock token. The server replies
     /// 1 in both cases.
+    #[doc(hidden)]
     #[must_use]
     pub fn annotate(request: &Annotate<'a>) -> Self {
         let Annotate { token, shared, .. } = request;
@@ -239,6 +255,7 @@ impl<'a> Command<'a> {
     ///   or nil. This element is present only if the request [asks for notes](Inspect::with_notes).
     ///
     /// Pass these elements to [`key_state`](super::key_state).
+    #[doc(hidden)]
     #[must_use]
     pub fn inspect(request: &Inspect<'a>) -> Self {
         let prefix_len = Argument::Number(Token::PREFIX_LEN as u64);
@@ -260,6 +277,7 @@ impl<'a> Command<'a> {
     /// starts with `refused:`, followed by the reason.
     ///
     /// [`Node`](super::Node) sends this command and parses the reply for you.
+    #[doc(hidden)]
     #[must_use]
     pub fn server_info(keys: &'a Resources) -> Self {
         // The note's key is passed in `ARGV` instead of `KEYS`. The Redis user may have no permission for
@@ -450,6 +468,7 @@ impl<'a> Command<'a> {
     /// If this method returns `false`, fail the request with [`Reply::unexpected`] and replace the
     /// connection. The reply may have been meant for another request, and then later replies on that
     /// connection would be mismatched too.
+    #[doc(hidden)]
     #[must_use]
     pub fn accepts(&self, reply: &Reply) -> bool {
         self.shape.accepts(reply)

@@ -145,8 +145,7 @@ pub enum LeadsTo {
     /// may support different native commands.
     Cluster,
     /// The backend cannot tell what the connection leads to. The node treats Cluster redirections as
-    /// temporary errors. If the Redis user may not run scripts, the node falls back to native commands, as
-    /// [`Dialect`] describes.
+    /// temporary errors. If the Redis user may not run scripts, the node falls back to native commands.
     Unknown,
 }
 

@@ -238,9 +238,9 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         .await
     }
 
-    /// Waits until the keys are released or expire. Success is only a hint to retry, as
-    /// [`Watcher::watch`](super::Watcher::watch) explains. The request is rejected unless the node was
-    /// created by [`Node::server`] with a [`Tracking`].
+    /// Waits until the keys are released or expire. Success is only a hint to retry, because another client
+    /// may acquire the keys first. The request is rejected unless the node was created by [`Node::server`]
+    /// with a [`Tracking`].
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
         let link = self.link();
         match (&link.watcher, C::runtime()) {

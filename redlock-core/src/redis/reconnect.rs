@@ -110,9 +110,9 @@ impl Reconnect {
 
     /// Returns `true` if the backoff has passed, so that a connection attempt could start immediately.
     ///
-    /// Call this method before you close a working connection because of
-    /// [`Connection::Replace`](crate::redis::Connection::Replace). If this method returns `false`, keep the
-    /// connection for now, so that requests do not have to wait for the backoff.
+    /// Call this method before you close a working connection because of an error reply such as `READONLY`.
+    /// If this method returns `false`, keep the connection for now, so that requests do not have to wait for
+    /// the backoff.
     #[must_use]
     pub fn may_begin(&self, now: Instant) -> bool {
         self.delay(now).is_zero()

@@ -18,8 +18,8 @@ use crate::{
 
 /// The settings that let a [`Node`](super::Node) receive release notifications from its server.
 ///
-/// The node watches keys over a dedicated RESP3 connection, and sends `CLIENT TRACKING ON` itself.
-/// [`Watcher`] explains how the notifications work.
+/// The node watches keys over a dedicated RESP3 connection, and sends `CLIENT TRACKING ON` itself. The
+/// server then sends an invalidation message whenever a watched key changes.
 #[derive(Clone)]
 #[allow(clippy::exhaustive_structs, reason = "an adapter must set every field")]
 pub struct Tracking<C> {

@@ -67,9 +67,9 @@ pub trait TrackedConnection: Send + Sync + 'static {
 /// A future that opens a connection and enables tracking on it.
 type Connecting = BoxFuture<Result<Arc<dyn TrackedConnection>, BackendError>>;
 
-/// The handle through which a connection forwards the server's invalidation messages to its [`Watcher`].
+/// The handle through which a connection forwards the server's invalidation messages to its node.
 ///
-/// The watcher creates a new handle for each connection.
+/// The node creates a new handle for each connection.
 #[derive(Clone, Debug)]
 pub struct Reports {
     watcher: Weak<Watcher>,
