@@ -18,12 +18,12 @@ use std::{
     path::{Path, PathBuf},
     sync::mpsc,
     thread,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use redlock_core::{
     Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, LockBackend, Release, ReleaseReply,
-    Resources, Runtime, Token, TokioRuntime, async_trait, node::HolderPrefix,
+    Resources, Token, async_trait, node::HolderPrefix,
 };
 use tokio::sync::oneshot;
 
@@ -54,40 +54,34 @@ impl LockDirectory {
         Self { name, queue }
     }
 
-    /// Applies `change` to the keys on the node's thread, and waits up to `time_limit` for the result.
-    /// `change` receives the keys, the resource names, the lock token and the current time.
+    /// Applies `change` to the keys on the node's thread, and waits for the result. `change` receives the
+    /// keys, the resource names, the lock token and the current time.
     ///
     /// The request is queued before the first `await`, so requests run in the order in which they were first
     /// polled (clause 5).
     async fn submit<T: Send + 'static>(
         &self,
-        (names, token, time_limit): (&Resources, &Token, Duration),
+        names: &Resources,
+        token: &Token,
         change: impl FnOnce(&mut Keys, &[String], &str, u64) -> T + Send + 'static,
     ) -> Result<T, BackendError> {
-        let (names, token, deadline) = (names.clone(), token.clone(), Instant::now() + time_limit);
+        let (names, token) = (names.clone(), token.clone());
         let (sender, answer) = oneshot::channel();
         let request = move |directory: &Path| {
             let change = |keys: &mut Keys, now| change(keys, names.as_slice(), token.as_str(), now);
-            // Skip a request that was dropped or has timed out while it was waiting (clause 7).
-            let is_abandoned = || sender.is_closed() || Instant::now() >= deadline;
-            let result = update_keys(directory, is_abandoned, change);
+            // The lock manager drops a request at its timeout, and a dropped request must not run (clause 7).
+            let result = update_keys(directory, || sender.is_closed(), change);
             let _ = sender.send(result);
         };
         let _ = self.queue.send(Box::new(request));
-        // Do not use tokio's own timers here. They panic if the request outlives its runtime, as the release
-        // of a lock that is dropped at the end of `main` does.
-        let timer = TokioRuntime::current().sleep(time_limit);
-        let answer = tokio::select! {
-            biased;
-            answer = answer => answer.ok(),
-            () = timer => None,
-        };
-        match answer {
-            Some(Ok(Some(reply))) => Ok(reply),
-            Some(Err(error)) => {
+        match answer.await {
+            Ok(Ok(Some(reply))) => Ok(reply),
+            Ok(Err(error)) => {
                 Err(BackendError::new(classify(&error), "cannot use the directory").with_source(error))
             }
-            _ => Err(BackendError::timed_out(time_limit)),
+            _ => {
+                Err(BackendError::new(BackendErrorKind::Indeterminate, "the directory's thread has stopped"))
+            }
         }
     }
 }
@@ -110,7 +104,7 @@ impl LockBackend for LockDirectory {
             }
             AcquireReply::Granted
         };
-        self.submit((request.resources, request.token, request.timeout), change).await
+        self.submit(request.resources, request.token, change).await
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
@@ -126,7 +120,7 @@ impl LockBackend for LockDirectory {
             }
             AcquireReply::Granted
         };
-        self.submit((request.resources, request.token, request.timeout), change).await
+        self.submit(request.resources, request.token, change).await
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
@@ -135,7 +129,7 @@ impl LockBackend for LockDirectory {
             keys.retain(|name, (holder, _)| holder != token || !names.contains(name));
             if before - keys.len() == names.len() { ReleaseReply::Removed } else { ReleaseReply::NotHeld }
         };
-        self.submit((request.resources, request.token, request.timeout), change).await
+        self.submit(request.resources, request.token, change).await
     }
 
     fn name(&self) -> Option<&str> {

@@ -21,8 +21,9 @@ pub struct Acquire<'a> {
     pub timeout: Duration,
     /// Whether the caller drops the request's future when `timeout` has passed.
     ///
-    /// The lock manager sets this field, because it times the requests to all of its nodes with one timer. If
-    /// the field is set and dropping the future ends the request, the backend needs no timer of its own.
+    /// The lock manager and the conformance suite always set this field, so your backend can ignore it. The
+    /// backends of this library start a timer if the field is not set, so that you can also call them
+    /// directly.
     pub caller_enforces_timeout: bool,
     /// Whether the lock token belongs to a reader of a [shared lock](crate::LockBackend#shared-locks).
     pub shared: bool,

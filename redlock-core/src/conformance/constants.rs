@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The default for [`Suite::slack`](super::Suite::slack): how long a request may overrun its timeout.
+/// The default for [`Suite::slack`](super::Suite::slack): how long a `watch` may overrun its timeout.
 ///
 /// The value is generous so that correct backends also pass on busy machines.
 pub const DEFAULT_SLACK: Duration = Duration::from_secs(2);

@@ -14,7 +14,7 @@ use crate::backend::AcquireReply;
 
 pub(super) async fn a_repeated_acquire_is_granted_and_extends_nothing(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let a = case.holder();
+    let a = case.first();
     let names = ["one", "two"].map(|label| case.name(label));
     let acquired = a.acquire(&names[..], ttl).await;
     acquired.must(AcquireReply::Granted)?;
@@ -36,7 +36,7 @@ pub(super) async fn a_repeated_acquire_is_granted_and_extends_nothing(case: Case
 
 pub(super) async fn a_repeated_acquire_shortens_nothing(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let a = case.holder();
+    let a = case.first();
     let key = case.name("key");
     a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     a.acquire(&key, ttl / 10).await.must(AcquireReply::Granted)?;
@@ -48,7 +48,7 @@ pub(super) async fn a_repeated_acquire_shortens_nothing(case: Case<'_>) -> Outco
 
 pub(super) async fn an_acquire_of_some_that_are_held_is_granted(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let a = case.holder();
+    let a = case.first();
     let names = ["one", "two", "three"].map(|label| case.name(label));
     let acquired = a.acquire(&names[1], ttl).await;
     acquired.must(AcquireReply::Granted)?;
@@ -65,7 +65,7 @@ pub(super) async fn an_acquire_of_some_that_are_held_is_granted(case: Case<'_>) 
 
 pub(super) async fn an_extension_lengthens_the_ttl(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let a = case.holder();
+    let a = case.first();
     let key = case.name("key");
     let acquired = a.acquire(&key, ttl).await;
     acquired.must(AcquireReply::Granted)?;
@@ -79,7 +79,7 @@ pub(super) async fn an_extension_lengthens_the_ttl(case: Case<'_>) -> Outcome {
 
 pub(super) async fn an_extension_of_several_lengthens_all(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let a = case.holder();
+    let a = case.first();
     let names = ["one", "two", "three"].map(|label| case.name(label));
     let acquired = a.acquire(&names[..], ttl).await;
     acquired.must(AcquireReply::Granted)?;
@@ -97,7 +97,7 @@ pub(super) async fn an_extension_of_several_lengthens_all(case: Case<'_>) -> Out
 
 pub(super) async fn an_extension_never_shortens(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let a = case.holder();
+    let a = case.first();
     let (key, other) = (case.name("key"), case.name("other"));
     // Test a single key separately, because a backend may use a different command for one key than for
     // several.

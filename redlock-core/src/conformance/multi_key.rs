@@ -16,7 +16,7 @@ use crate::{
 };
 
 pub(super) async fn an_acquire_of_several_is_all_or_nothing(case: Case<'_>) -> Outcome {
-    let [a, b] = case.holders();
+    let [a, b] = case.pair();
     for contended in 0..3 {
         let names = ["first", "second", "third"].map(|label| case.name(&format!("{label} of {contended}")));
         b.acquire(&names[contended], LONG_TTL).await.must(AcquireReply::Granted)?;
@@ -40,7 +40,7 @@ pub(super) async fn an_acquire_of_several_is_all_or_nothing(case: Case<'_>) -> O
 
 pub(super) async fn an_extension_of_several_is_all_or_nothing(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let [a, b] = case.holders();
+    let [a, b] = case.pair();
     let mut verdict = Verdict::Passed;
     for held_by_other in [false, true] {
         for missing in 0..3 {
@@ -72,7 +72,7 @@ pub(super) async fn an_extension_of_several_is_all_or_nothing(case: Case<'_>) ->
 }
 
 pub(super) async fn a_release_of_several_removes_what_is_held(case: Case<'_>) -> Outcome {
-    let [a, b] = case.holders();
+    let [a, b] = case.pair();
     for held_by_other in [false, true] {
         for missing in 0..3 {
             let label = |label| case.name(&format!("{label} of {missing}, {held_by_other}"));
@@ -98,7 +98,7 @@ pub(super) async fn a_release_of_several_removes_what_is_held(case: Case<'_>) ->
 }
 
 pub(super) async fn many_resources_are_one_request(case: Case<'_>) -> Outcome {
-    let [a, b, c] = case.holders();
+    let ([a, b], c) = (case.pair(), case.first());
     let names: Vec<_> = (0..100).map(|number| case.name(&format!("key {number}"))).collect();
     b.acquire(&names[99], LONG_TTL).await.must(AcquireReply::Granted)?;
     a.acquire(&names[..], LONG_TTL).await.must(AcquireReply::Refused)?;
@@ -121,7 +121,6 @@ pub(super) async fn many_resources_are_one_request(case: Case<'_>) -> Outcome {
 pub(super) async fn several_resources_are_taken_at_one_instant(case: Case<'_>) -> Outcome {
     let (one, two) = (case.name("one"), case.name("two"));
     let orders = [[one.clone(), two.clone()], [two, one]].map(Resources::from);
-    let contenders: [_; 40] = case.holders();
-    only_first_must_acquire(&case, &contenders, |position| orders[position % 2].clone()).await?;
+    only_first_must_acquire(&case, 40, |position| orders[position % 2].clone()).await?;
     Ok(Verdict::Passed)
 }

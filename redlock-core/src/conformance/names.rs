@@ -44,7 +44,7 @@ pub(super) async fn names_are_taken_byte_for_byte(case: Case<'_>) -> Outcome {
 }
 
 pub(super) async fn names_are_no_patterns_and_no_prefixes(case: Case<'_>) -> Outcome {
-    let a = case.holder();
+    let a = case.first();
     let plain = ["ab", "abc", "a", "xbc"].map(|label| case.name(label));
     a.acquire(&plain[..], LONG_TTL).await.must(AcquireReply::Granted)?;
     for pattern in ["a*", "*", "?bc", "[ax]bc", "ab", "%", "_b", "a.*", "^", ""] {
@@ -81,12 +81,14 @@ pub(super) async fn tokens_are_compared_byte_for_byte(case: Case<'_>) -> Outcome
         letters[..128].to_owned(),
         format!("{}0", &letters[..127]),
     ];
-    let holders = tokens.each_ref().map(|token| case.holder_with('T', token));
+    let holders = tokens.each_ref().map(|token| case.holder_with('T', token).of_kind(case.kinds[0]));
     for (position, holder) in holders.iter().enumerate() {
         holder.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
         for (other, foreign) in holders.iter().enumerate() {
             if other != position {
-                foreign.acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+                if !case.can_hold_together() {
+                    foreign.acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+                }
                 foreign.extend(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
                 foreign.release(&key).await.must(ReleaseReply::NotHeld)?;
             }

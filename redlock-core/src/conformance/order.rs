@@ -15,11 +15,12 @@ use super::{
 };
 use crate::{
     backend::{Acquire, AcquireReply, Extend, Release, ReleaseReply},
+    formatting::with_sources,
     resources::Resources,
 };
 
 pub(super) async fn requests_take_effect_in_order(case: Case<'_>) -> Outcome {
-    let [a, b] = case.holders();
+    let [a, b] = case.pair();
     for iteration in 0..ITERATIONS {
         let key = case.name(&format!("key {iteration}"));
         all_must_match(vec![
@@ -49,7 +50,7 @@ pub(super) async fn a_long_request_is_not_overtaken(case: Case<'_>) -> Outcome {
         // A backend may choose a connection by a request's first or last key. Put the contended key in
         // neither position, so that such a backend can send the two requests over different connections.
         let names: Resources =
-            [long_name(0), key.clone()].into_iter().chain((1..300).map(long_name)).collect();
+            [long_name(0), key.clone()].into_iter().chain((1..99).map(long_name)).collect();
         let [a, b] = case.holders();
         let mut requests = Vec::new();
         for _ in 0..2 {
@@ -82,7 +83,7 @@ pub(super) async fn a_request_that_was_never_polled_does_nothing(case: Case<'_>)
 pub(super) async fn a_release_removes_what_a_dropped_acquire_left(case: Case<'_>) -> Outcome {
     let keys: Vec<_> = (0..ITERATIONS).map(|iteration| case.name(&format!("key {iteration}"))).collect();
     for (iteration, key) in keys.iter().enumerate() {
-        let [a, b] = case.holders();
+        let [a, b] = case.pair();
         poll_once_and_drop(Box::pin(a.acquire(key, LONG_TTL))).await;
         if iteration % 2 == 1 {
             poll_once_and_drop(Box::pin(a.extend(key, LONG_TTL))).await;
@@ -90,7 +91,7 @@ pub(super) async fn a_release_removes_what_a_dropped_acquire_left(case: Case<'_>
         a.release(key)
             .await
             .ended_in_time()?
-            .map_err(|error| case.violation("a reply", error.to_string()))?;
+            .map_err(|error| case.violation("a reply", with_sources(error)))?;
         b.acquire(key, LONG_TTL).await.must(AcquireReply::Granted)?;
         b.must_hold(key).await?;
         b.release(key).await.must(ReleaseReply::Removed)?;

@@ -13,7 +13,7 @@ use super::{
 use crate::backend::AcquireReply;
 
 pub(super) async fn shortened_keys_expire_on_time(case: Case<'_>) -> Outcome {
-    let holder = case.holder();
+    let holder = case.first();
     let names = ["one", "two"].map(|label| case.name(label));
     holder.acquire(&names[..], LONG_TTL).await.must(AcquireReply::Granted)?;
     let shortened = holder.shorten(&names[..], case.ttl).await;
@@ -28,7 +28,7 @@ pub(super) async fn shortened_keys_expire_on_time(case: Case<'_>) -> Outcome {
 }
 
 pub(super) async fn shortening_needs_the_token(case: Case<'_>) -> Outcome {
-    let [holder, other] = case.holders();
+    let [holder, other] = case.pair();
     let (other_key, own_key) = (case.name("theirs"), case.name("own"));
     other.acquire(&other_key, LONG_TTL).await.must(AcquireReply::Granted)?;
     holder.acquire(&own_key, LONG_TTL).await.must(AcquireReply::Granted)?;

@@ -14,7 +14,7 @@ use super::{
 use crate::backend::{AcquireReply, BackendErrorKind, ReleaseReply};
 
 pub(super) async fn a_replacement_gives_the_keys_to_the_new_token(case: Case<'_>) -> Outcome {
-    let [a, b, c] = case.holders();
+    let ([a, b], c) = (case.pair(), case.first());
     let names = ["one", "two"].map(|label| case.name(label));
     a.acquire(&names[..], LONG_TTL).await.must(AcquireReply::Granted)?;
     let replaced = b.replace(&names[..], &a, LONG_TTL).await;
@@ -35,7 +35,7 @@ pub(super) async fn a_replacement_gives_the_keys_to_the_new_token(case: Case<'_>
 }
 
 pub(super) async fn a_replacement_needs_the_old_token(case: Case<'_>) -> Outcome {
-    let [a, b, c] = case.holders();
+    let ([a, b], c) = (case.pair(), case.first());
     let (free, held) = (case.name("free"), case.name("held"));
     let replaced = b.replace(&free, &a, LONG_TTL).await;
     if !supports_replace(&replaced) {
@@ -53,7 +53,7 @@ pub(super) async fn a_replacement_of_several_is_all_or_nothing(case: Case<'_>) -
     // In each iteration, `a` holds all keys but one. That key is free if it is the middle key, and is held by
     // `c` otherwise.
     for missing in 0..3 {
-        let [a, b, c] = case.holders();
+        let ([a, b], c) = (case.pair(), case.first());
         let names = ["first", "second", "third"].map(|label| case.name(&format!("{label} of {missing}")));
         for (position, name) in names.iter().enumerate() {
             if position != missing {
@@ -81,7 +81,7 @@ pub(super) async fn a_replacement_of_several_is_all_or_nothing(case: Case<'_>) -
 }
 
 pub(super) async fn a_repeated_replacement_is_granted(case: Case<'_>) -> Outcome {
-    let [a, b] = case.holders();
+    let [a, b] = case.pair();
     let names = ["one", "two"].map(|label| case.name(label));
     a.acquire(&names[..], LONG_TTL).await.must(AcquireReply::Granted)?;
     let replaced = b.replace(&names[0], &a, LONG_TTL).await;
@@ -98,11 +98,12 @@ pub(super) async fn a_repeated_replacement_is_granted(case: Case<'_>) -> Outcome
 
 pub(super) async fn a_replacement_lengthens_and_never_shortens(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let [a, b] = case.holders();
-    let (short, long) = (case.name("short"), case.name("long"));
-    let acquired = a.acquire(&short, ttl).await;
+    let [a, b] = case.pair();
+    let [short, long] =
+        ["short", "long"].map(|label| [1, 2, 3].map(|number| case.name(&format!("{label} {number}"))));
+    let acquired = a.acquire(&short[..], ttl).await;
     acquired.must(AcquireReply::Granted)?;
-    let replaced = b.replace(&short, &a, LONG_TTL).await;
+    let replaced = b.replace(&short[..], &a, LONG_TTL).await;
     if !supports_replace(&replaced) {
         return Ok(UNSUPPORTED);
     }
@@ -110,11 +111,12 @@ pub(super) async fn a_replacement_lengthens_and_never_shortens(case: Case<'_>) -
         return Ok(TOO_SLOW);
     }
     replaced.must(AcquireReply::Granted)?;
-    a.acquire(&long, LONG_TTL).await.must(AcquireReply::Granted)?;
-    b.replace(&long, &a, Duration::from_millis(1)).await.must(AcquireReply::Granted)?;
+    a.acquire(&long[..], LONG_TTL).await.must(AcquireReply::Granted)?;
+    b.replace(&long[..], &a, Duration::from_millis(1)).await.must(AcquireReply::Granted)?;
     case.sleep(2 * ttl).await;
-    b.must_hold(&short).await?;
-    b.must_hold(&long).await?;
+    for name in short.iter().chain(&long) {
+        b.must_hold(name).await?;
+    }
     Ok(Verdict::Passed)
 }
 

@@ -15,7 +15,10 @@ use super::{
     poll_once_and_drop,
     verdict::{Clause, Outcome, Verdict, Violation},
 };
-use crate::backend::{AcquireReply, BackendErrorKind, ReleaseReply};
+use crate::{
+    backend::{AcquireReply, BackendErrorKind, ReleaseReply},
+    formatting::with_sources,
+};
 
 pub(super) async fn a_watch_of_free_keys_completes_at_once(case: Case<'_>) -> Outcome {
     for iteration in 0..ITERATIONS {
@@ -26,7 +29,7 @@ pub(super) async fn a_watch_of_free_keys_completes_at_once(case: Case<'_>) -> Ou
 }
 
 pub(super) async fn a_watch_of_held_keys_waits(case: Case<'_>) -> Outcome {
-    let [a, b] = case.holders();
+    let [a, b] = case.pair();
     let key = case.name("key");
     a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     poll_once_and_drop(Box::pin(b.watch(&key))).await;
@@ -60,7 +63,7 @@ pub(super) async fn a_release_beside_the_start_of_a_watch_is_not_missed(case: Ca
 
 pub(super) async fn a_watch_ends_at_a_release_by_anybody(case: Case<'_>) -> Outcome {
     for iteration in 0..ITERATIONS {
-        let [a, b] = case.holders();
+        let [a, b] = case.pair();
         let (a, b) =
             (a.with_backend(case.setup.second.unwrap_or(case.setup.backend)), b.eager(iteration % 2 == 1));
         let key = case.name(&format!("key {iteration}"));
@@ -102,17 +105,22 @@ pub(super) async fn all_watches_of_a_key_end_at_its_release(case: Case<'_>) -> O
 
 pub(super) async fn a_watch_ends_at_the_expiry(case: Case<'_>) -> Outcome {
     for iteration in 0..3 {
-        let [a, b] = case.holders();
+        let [a, b] = case.pair();
         let key = case.name(&format!("key {iteration}"));
         a.acquire(&key, case.ttl).await.must(AcquireReply::Granted)?;
-        watch_until_free(&case, &b.eager(iteration == 1), &[key]).await?;
+        watch_until_free(
+            &case,
+            &b.with_timeout(case.setup.timeout.saturating_add(case.ttl)).eager(iteration == 1),
+            &[key],
+        )
+        .await?;
     }
     Ok(Verdict::Passed)
 }
 
 pub(super) async fn a_watch_of_several_waits_for_all(case: Case<'_>) -> Outcome {
     for iteration in 0..4 {
-        let [a, b, c] = case.holders();
+        let [a, b, c] = [case.first(), case.first(), case.second()];
         let c = c.eager(iteration >= 2);
         let keys = ["first", "free", "last"].map(|label| case.name(&format!("{label} {iteration}")));
         // Alternate which key is released first, because the watch must wait for both keys in either order.
@@ -133,7 +141,7 @@ pub(super) async fn a_watch_of_several_waits_for_all(case: Case<'_>) -> Outcome 
 
 pub(super) async fn a_watch_goes_on_after_an_extension(case: Case<'_>) -> Outcome {
     for iteration in 0..5 {
-        let [a, b] = case.holders();
+        let [a, b] = case.pair();
         let b = b.eager(iteration % 2 == 1);
         let key = case.name(&format!("key {iteration}"));
         a.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
@@ -195,7 +203,7 @@ pub(super) async fn watch_until_free(
             return holder.release(keys).await.must(ReleaseReply::Removed);
         }
         probe.must(AcquireReply::Refused)?;
-        if case.now() - start > 2 * case.setup.timeout {
+        if case.now() - start > case.setup.timeout.saturating_mul(2).saturating_add(case.ttl) {
             return Err(
                 case.violation("the watch completes when the keys are free", "the keys were still held")
             );
@@ -220,7 +228,7 @@ pub(super) async fn watch_must_wait(
             Err(error) if error.kind() == BackendErrorKind::Indeterminate => return Ok(()),
             Err(error) => {
                 let expected = "an Indeterminate error when the watch times out";
-                return Err(case.violation_of(Clause::ClassifiedErrors, expected, error.to_string()));
+                return Err(case.violation_of(Clause::ClassifiedErrors, expected, with_sources(error)));
             }
         }
     }

@@ -26,6 +26,8 @@ pub(super) enum Mistake {
     IgnoresBusy,
     /// Each instance remembers its grants, and extends without checking the row's lock token.
     CachesOwnership,
+    /// A reader checks for a writer before it begins its transaction.
+    ReaderChecksEarly,
     /// A fenced acquire reads the counter before it locks the rows.
     ReadsCounterEarly,
     /// A raise writes the maximum of its value and a counter that it read earlier.
@@ -92,6 +94,12 @@ async fn with_mistake(backend: &Defective, request: &AnyRequest, mistake: Mistak
                 gap().await;
                 overwrite_other_holders(backend, request);
             }
+        }
+        Mistake::ReaderChecksEarly
+            if request.verb == Verb::Acquire && request.shared && backend.all_free(request) =>
+        {
+            gap().await;
+            backend.remove(&request.names.iter().filter(|name| backend.node.readers(name) == 0).collect());
         }
         Mistake::ExtendsAfterBriefGap
             if request.verb == Verb::Extend && !request.shared && backend.holds_all(request) =>

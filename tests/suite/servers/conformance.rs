@@ -5,12 +5,15 @@
 #![allow(deprecated, reason = "`Node::tcp` is deprecated, but still public and therefore tested")]
 
 use std::{
+    pin::pin,
     sync::{Mutex, MutexGuard},
     time::Duration,
 };
 
+use futures_util::future::{Either, select};
 use redlock_core::{
-    LockBackend, MemoryBackend, Runtime, SmolRuntime, TokioRuntime, async_trait,
+    Acquire, BackendErrorKind, Extend, Inspect, LockBackend, MemoryBackend, Release, Runtime, SmolRuntime,
+    TokioRuntime, async_trait,
     conformance::{FaultOutcome, NodeControl, Suite},
     redis::{Login, Node},
 };
@@ -39,6 +42,8 @@ async fn memory_backend_conforms_on_a_real_clock() {
     let second = backend.connect();
     let suite = Suite::new(&backend, &runtime).node(&backend).second(&second);
     assert_eq!(suite.check().await.unwrap().skipped(), []);
+    backend.stop();
+    assert_ends_requests_by_itself(&runtime, &backend).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -186,6 +191,28 @@ async fn assert_conforms_on(
         );
     }
     assert_only_counters_are_left(&node.server());
+    node.server().pause();
+    assert_ends_requests_by_itself(runtime, backend).await;
+    node.server().resume();
+}
+
+/// Checks the timers of a backend whose server is paused. The suite drops requests at their timeout, but our
+/// backends must also work for a caller that does not.
+async fn assert_ends_requests_by_itself(runtime: &dyn Runtime, backend: &dyn LockBackend) {
+    let (keys, token, timeout) =
+        ("timer".into(), "0".repeat(40).parse().unwrap(), Duration::from_millis(200));
+    let requests = async {
+        [
+            backend.acquire(Acquire::new(&keys, &token, TIMEOUT, timeout)).await.map(drop),
+            backend.extend(Extend::new(&keys, &token, TIMEOUT, timeout)).await.map(drop),
+            backend.release(Release::new(&keys, &token, timeout)).await.map(drop),
+            backend.inspect(Inspect::new(&keys, timeout)).await.map(drop),
+        ]
+    };
+    let Either::Left((results, _)) = select(pin!(requests), runtime.sleep(TIMEOUT / 2)).await else {
+        panic!("a request has ignored its timeout");
+    };
+    assert_eq!(results.map(|result| result.unwrap_err().kind()), [BackendErrorKind::Indeterminate; 4]);
 }
 
 /// Checks that every key on the server is a fencing counter with an expiry.

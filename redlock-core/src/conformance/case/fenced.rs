@@ -7,7 +7,7 @@ use std::{num::NonZeroU64, time::Duration};
 
 use super::{Exchange, Holder};
 use crate::{
-    backend::{Acquire, AcquireFenced, BackendErrorKind, FencedReply, Raise},
+    backend::{Acquire, AcquireFenced, AcquireReply, BackendErrorKind, FencedReply, Raise},
     conformance::{constants::LONG_TTL, verdict::Violation},
     resources::Resources,
 };
@@ -33,7 +33,10 @@ impl<'k> Holder<'k> {
     ) -> Exchange<'k, FencedReply> {
         let resources = names.into();
         self.case.track_for_cleanup(&resources, &self.token, false);
-        let acquire = Acquire::new(&resources, &self.token, ttl, self.timeout);
+        let acquire = Acquire {
+            caller_enforces_timeout: true,
+            ..Acquire::new(&resources, &self.token, ttl, self.timeout)
+        };
         let request = AcquireFenced::new(acquire, proposal, Some(counter_ttl));
         let verb = format!("sends acquire_fenced (TTL {ttl:?}, proposal {proposal}) for");
         self.send(&verb, &resources, self.backend.acquire_fenced(request)).await
@@ -64,11 +67,27 @@ impl<'k> Holder<'k> {
             None => format!("sends raise (to {fence}) for"),
             Some(ttl) => format!("sends raise (to {fence}, TTL {ttl:?}) for"),
         };
-        self.send(&verb, &resources, self.backend.raise(Raise { ttl, ..raise })).await
+        self.send(
+            &verb,
+            &resources,
+            self.backend.raise(Raise { ttl, caller_enforces_timeout: true, ..raise }),
+        )
+        .await
     }
 }
 
-impl Exchange<'_, FencedReply> {
+impl<'k> Exchange<'k, FencedReply> {
+    /// Drops the fencing counter from the reply, for a check that applies to every kind of lock.
+    pub(super) fn into_vote(self) -> Exchange<'k, AcquireReply> {
+        let Self { result, started_at, ended_at, timeout, step, case } = self;
+        let vote = |reply| match reply {
+            FencedReply::Granted { .. } => AcquireReply::Granted,
+            FencedReply::Refused => AcquireReply::Refused,
+            FencedReply::HeldBy(holder) => AcquireReply::HeldBy(holder),
+        };
+        Exchange { result: result.map(|result| result.map(vote)), started_at, ended_at, timeout, step, case }
+    }
+
     /// Checks that the server granted the request and returned `counter` as the fencing counter.
     ///
     /// A grant never has a counter of 0, so passing 0 checks that the server refused the request.

@@ -24,7 +24,10 @@ impl<'k> Holder<'k> {
         if note.is_some() {
             self.case.log().notes_to_remove.push((resources.clone(), self.token.clone()));
         }
-        let request = Annotate::new(&resources, &self.token, note, self.timeout);
+        let request = Annotate {
+            caller_enforces_timeout: true,
+            ..Annotate::new(&resources, &self.token, note, self.timeout)
+        };
         let verb = note.map_or_else(
             || "sends annotate (remove the note) for".to_owned(),
             |note| format!("sends annotate (note {note:?}) for"),

@@ -1,29 +1,26 @@
 //! A backend over a blocking Redis client, written by the rules in the core's README. One thread sends the
-//! requests in order, and skips every request that was dropped or has timed out, including a release.
+//! requests in order, and skips every request that was dropped, including a release. The backend has no
+//! timer.
 
-use std::{
-    sync::mpsc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{sync::mpsc, thread, time::Duration};
 
 use redlock_core::{
-    Resources, Runtime as _, Token, TokioRuntime, async_trait,
+    Resources, Token, async_trait,
     node::{Acquire, AcquireReply, BackendError, Extend, LockBackend, Release, ReleaseReply},
 };
 use redlock_redis_rs::redis::{self, Client, Cmd};
 use tokio::sync::oneshot;
 
 #[derive(Debug)]
-pub(super) struct Blocking(mpsc::Sender<(Cmd, Instant, oneshot::Sender<bool>)>);
+pub(super) struct Blocking(mpsc::Sender<(Cmd, oneshot::Sender<bool>)>);
 
 impl Blocking {
     pub(super) fn open(client: &Client) -> Self {
         let mut connection = client.get_connection().unwrap();
-        let (queue, requests) = mpsc::channel::<(Cmd, Instant, oneshot::Sender<bool>)>();
+        let (queue, requests) = mpsc::channel::<(Cmd, oneshot::Sender<bool>)>();
         thread::spawn(move || {
-            for (command, deadline, reply) in requests {
-                if !reply.is_closed() && Instant::now() < deadline {
+            for (command, reply) in requests {
+                if !reply.is_closed() {
                     let _ = reply.send(command.query(&mut connection).unwrap());
                 }
             }
@@ -34,7 +31,8 @@ impl Blocking {
     async fn eval(
         &self,
         script: &str,
-        (keys, token, timeout): (&Resources, &Token, Duration),
+        keys: &Resources,
+        token: &Token,
         ttl: Duration,
     ) -> Result<bool, BackendError> {
         let (mut command, (sender, reply)) = (redis::cmd("EVAL"), oneshot::channel());
@@ -44,27 +42,23 @@ impl Blocking {
             .arg(keys.as_slice())
             .arg(token.as_str())
             .arg(ttl.as_millis() as u64);
-        self.0.send((command, Instant::now() + timeout, sender)).unwrap();
-        tokio::select! {
-            biased;
-            Ok(reply) = reply => Ok(reply),
-            () = TokioRuntime::current().sleep(timeout) => Err(BackendError::timed_out(timeout)),
-        }
+        self.0.send((command, sender)).unwrap();
+        Ok(reply.await.unwrap())
     }
 }
 
 #[async_trait]
 impl LockBackend for Blocking {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.eval(ACQUIRE, (request.resources, request.token, request.timeout), request.ttl).await.map(vote)
+        self.eval(ACQUIRE, request.resources, request.token, request.ttl).await.map(vote)
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.eval(EXTEND, (request.resources, request.token, request.timeout), request.ttl).await.map(vote)
+        self.eval(EXTEND, request.resources, request.token, request.ttl).await.map(vote)
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        let removed = self.eval(RELEASE, (request.resources, request.token, request.timeout), Duration::ZERO);
+        let removed = self.eval(RELEASE, request.resources, request.token, Duration::ZERO);
         Ok(if removed.await? { ReleaseReply::Removed } else { ReleaseReply::NotHeld })
     }
 }
