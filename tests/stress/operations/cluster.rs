@@ -1,6 +1,10 @@
 //! Operates on a Cluster of three shards, each of which has a primary and a replica.
 
-use std::{thread, time::Instant};
+use std::{
+    collections::HashMap,
+    thread,
+    time::{Duration, Instant},
+};
 
 use rand::{RngExt, rngs::ChaCha8Rng};
 
@@ -20,6 +24,8 @@ pub(super) struct OperatedCluster {
     shards: Vec<(usize, usize)>,
     /// For each resource, the shard that owns its slot.
     owners: Vec<usize>,
+    /// When each server last won an election, by its position in `cluster.servers`.
+    elected_at: HashMap<usize, Instant>,
 }
 
 impl OperatedCluster {
@@ -39,7 +45,7 @@ impl OperatedCluster {
             fill.exec(&mut connection).expect("the primary should store the keys");
         }
         let shards = (0..SHARDS).map(|primary| (primary, cluster.add_replica(primary))).collect();
-        let operated = Self { cluster, shards, owners };
+        let operated = Self { cluster, shards, owners, elected_at: HashMap::new() };
         operated.wait_until_settled();
         operated
     }
@@ -85,6 +91,16 @@ impl OperatedCluster {
             server.is_primary()
         });
         self.shards[shard] = (replica, primary);
+        self.elected_at.insert(replica, Instant::now());
+    }
+
+    /// Waits until the replica of `shard` can hold a new election. Until then, Redis reuses the votes of the
+    /// replica's previous election, so the replica promotes itself with an outdated epoch and is soon
+    /// demoted again. No command reports this state.
+    fn wait_until_electable(&self, shard: usize) {
+        if let Some(elected_at) = self.elected_at.get(&self.shards[shard].1) {
+            thread::sleep(ELECTION_INTERVAL.saturating_sub(elected_at.elapsed()));
+        }
     }
 
     /// Waits until all servers agree on the slots' owners, and each replica has caught up with its primary.
@@ -132,11 +148,13 @@ impl Deployment for OperatedCluster {
             }
             // The primary stops accepting writes until its replica has caught up, so no lock may be lost.
             Operation::PlannedFailover => {
+                self.wait_until_electable(shard);
                 self.promote(shard, &["CLUSTER", "FAILOVER"]);
                 self.wait_until_settled();
                 None
             }
             Operation::Crash => {
+                self.wait_until_electable(shard);
                 let (began, primary) = (now(), self.shards[shard].0);
                 self.cluster.servers[primary].kill();
                 self.promote(shard, &["CLUSTER", "FAILOVER", "FORCE"]);
@@ -165,5 +183,7 @@ fn topology(server: &Server) -> Option<Vec<String>> {
 }
 
 const SHARDS: usize = 3;
+/// The time between two elections of one replica, which is four times `cluster-node-timeout`.
+const ELECTION_INTERVAL: Duration = Duration::from_secs(12);
 /// The number of other keys in each resource's slot, which determines how long a migration takes.
 const KEYS_PER_SLOT: usize = 200;
