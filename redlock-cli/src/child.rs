@@ -146,15 +146,15 @@ impl ChildProcess {
         // A job that ignores a signal and then succeeds was not stopped. Ignoring alone does not show that,
         // because time(1) and system(3) ignore SIGINT while the program that they wait for dies of it.
         self.stop_signals.retain(|stop| !(stop.was_ignored && status.success()));
-        // A command that keeps running after SIGHUP has reloaded, unless its exit status names that signal.
-        let blames_sighup = exit_code(status) == exit::for_signal(Signal::HUP.as_raw());
+        // A command that keeps running after SIGHUP has probably reloaded, so it can still crash later.
         let was_reload = |stop: &StopSignal| {
             let kept_running = exited_at.saturating_sub(stop.sent_at) >= cleanup_timeout.max(MIN_RELOAD_TIME);
-            stop.signal == Signal::HUP && kept_running && !blames_sighup
+            stop.signal == Signal::HUP && kept_running
         };
-        self.stop_signals.retain(|stop| !was_reload(stop));
-        // After a request to stop, the exit code 128+N is not a crash, and the cleanup must not be cut short.
-        let fatal_signal = if self.stop_signals.is_empty() { killed_by(status) } else { status.signal() };
+        // After any other request to stop, the exit code 128+N is not a crash, and the cleanup must not be
+        // cut short.
+        let fatal_signal =
+            if self.stop_signals.iter().all(was_reload) { killed_by(status) } else { status.signal() };
         let was_sent = |number| self.stop_signals.iter().any(|stop| stop.signal.as_raw() == number);
         if !fatal_signal.is_none_or(was_sent) {
             self.tree.scan();
@@ -358,7 +358,8 @@ pub(crate) fn exit_code(status: ExitStatus) -> u8 {
     status.code().and_then(|code| u8::try_from(code).ok()).or_else(for_signal).unwrap_or(u8::MAX)
 }
 
-/// The shortest time that a command gets to exit after SIGHUP, however short `--kill-after` is.
+/// The shortest time by which a command must outlive SIGHUP to have reloaded, however short `--kill-after`
+/// is.
 const MIN_RELOAD_TIME: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -45,7 +45,7 @@ const EXIT_CODES: &str = "\
 It also has these codes of its own:
   64   the arguments are invalid
   69   too few servers replied or can vote, so there is no quorum
-  71   the system could not start a process, or redlock's monitoring process was not ready
+  71   the system could not start a process, or redlock's watchdog was not ready
        in time
   75   another client holds the lock (--conflict-exit-code changes this code)
   78   so many servers rejected the request that no quorum is possible, or the Redis user may
@@ -83,9 +83,8 @@ SIGHUP, SIGINT, SIGQUIT or SIGTERM, its remaining processes get SIGTERM, and the
 have exited. On Linux, they keep running if the command ignored the signal and exited with 0. A signal \
 that was ignored when redlock started, as under nohup, stays ignored on Linux.
 
-If the command is still running --kill-after (at least 1s) after a SIGHUP, the signal counts as a reload. A \
-later exit then leaves the remaining processes running without the lock, unless it is a crash or its code \
-is 129.";
+If the command is still running --kill-after (at least 1s) after a SIGHUP, it has reloaded, and a later \
+crash is handled like any other crash.";
 
 const ENVIRONMENT: &str = "\
 redlock sets these environment variables for the command:

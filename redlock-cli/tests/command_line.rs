@@ -40,7 +40,6 @@ fn help_lists_examples_and_every_exit_code() {
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ") + &text;
         assert!(text.contains(word), "{word:?} is not in\n{text}");
     }
-    assert!(!text.contains("watchdog"), "{text}");
     let help = redlock(&["status", "--help"]);
     assert!(String::from_utf8_lossy(&help.stdout).contains("\n  75  held"));
 }

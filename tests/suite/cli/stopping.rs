@@ -160,8 +160,9 @@ sh -c 'trap "" TERM HUP; echo $$ >other; exec sleep 100' & wait"#;
 }
 
 #[test]
-fn slow_exit_that_names_sighup_stops_the_workers_without_sigkill() {
-    in_parallel(["exit 129", "trap - HUP; kill -HUP $$"], |ending| {
+fn slow_exit_after_sighup_stops_the_workers_without_sigkill() {
+    let endings = [("exit 0", 0), ("exit 1", 1), ("exit 129", 129), ("trap - HUP; kill -HUP $$", 129)];
+    in_parallel(endings, |(ending, code)| {
         let script = format!(
             r#"
 trap 'sleep 2; {ending}' HUP
@@ -171,6 +172,6 @@ sh -c 'trap "" HUP; trap "sleep 2; echo clean; exit" TERM; echo $$ >other; while
         let (mut process, _worker) = start(&servers, "--kill-after 1s", &script);
         process.signal(Signal::HUP);
         let ended = process.wait();
-        assert_eq!((ended.code, ended.out.as_str()), (129, "clean\n"), "{ending}: {}", ended.err);
+        assert_eq!((ended.code, ended.out.as_str()), (code, "clean\n"), "{ending}: {}", ended.err);
     });
 }
