@@ -305,7 +305,8 @@ pub(crate) struct Status {
     #[arg(long, value_name = "NUMBER", requires = "resources", value_parser = clap::value_parser!(u32).range(1..=MAX_PERMITS))]
     pub(crate) permits: Option<u32>,
 
-    /// The --max-ttl that your clients use, if any. A server cannot vote until it has been running for TIME.
+    /// The --max-ttl that your clients use, if any. A server cannot vote on new locks until it has been
+    /// running for TIME.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     pub(crate) max_ttl: Option<Duration>,
 

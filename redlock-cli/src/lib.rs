@@ -19,6 +19,7 @@ mod monitor;
 mod node_report;
 mod nodes;
 mod output;
+mod passwords;
 mod process_tree;
 mod processes;
 mod run;

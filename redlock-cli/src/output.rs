@@ -10,13 +10,16 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::exit::{Failure, WRITE_FAILED};
+use crate::{
+    exit::{Failure, WRITE_FAILED},
+    passwords,
+};
 
 /// Writes `text` to standard output. A broken pipe is not an error, because a reader such as `head` may exit
 /// early.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {
     let mut stdout = io::stdout();
-    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+    match stdout.write_all(passwords::hide(text).as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(Failure::new(WRITE_FAILED, format!("cannot write to standard output: {error}")))
         }
@@ -85,7 +88,7 @@ pub(crate) fn utc_timestamp() -> impl fmt::Display {
 
 fn write(message: &str) {
     // Ignore a write error, because standard error is the only place where it could be reported.
-    let _ = io::stderr().write_all(with_program_prefix(message).as_bytes());
+    let _ = io::stderr().write_all(with_program_prefix(&passwords::hide(message)).as_bytes());
 }
 
 fn print_all(lines: &Receiver<PrintRequest>) {

@@ -14,6 +14,7 @@ use clap::{Arg, Command};
 use crate::{
     address::{host_and_port, is_url},
     duration::duration,
+    passwords,
     usage::{Word, classify, quoted},
 };
 
@@ -64,7 +65,7 @@ pub(crate) fn explain(definitions: &Command, line: &[OsString], resources: usize
 
     // Do not print secrets. Omit the arguments of the user's command, and show only a generic example if the
     // line contains credentials.
-    let remedy = if words.iter().any(|word| word.contains('@') || word.contains("pass=")) {
+    let remedy = if words.iter().any(|word| passwords::may_be_in(word)) {
         let example = if option == "node" { "URL,URL,URL" } else { "1h30m" };
         format!("write the value as one word, as in: --{option} {example}")
     } else {

@@ -9,6 +9,8 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
+use crate::passwords;
+
 /// Returns the message for a parse error. A recognized mistake gets a specific suggestion. Any other error
 /// gets clap's message, without its blank lines and its `error: ` prefix.
 pub(crate) fn explain(error: &clap::Error, definitions: &Command, line: &[OsString]) -> String {
@@ -64,9 +66,8 @@ fn suggest_wait_option(error: &clap::Error, line: &[OsString]) -> Option<String>
 
 /// Suggests a corrected command line if the `--` before the command is missing, as in `redlock run job true`.
 ///
-/// The suggestion omits the command's arguments, because they may be secrets. If any word contains an `@`,
-/// only a generic example is shown: the line probably has credentials, and a password with spaces may have
-/// been split into several words.
+/// The suggestion omits the command's arguments, because they may be secrets. If the line may contain a
+/// password, only a generic example is shown.
 fn suggest_double_dash(definitions: &Command, line: &[OsString]) -> Option<String> {
     let (action, words) = line.get(1..)?.split_first()?;
     if action != "run" || words.iter().any(|word| word == "--") {
@@ -98,7 +99,7 @@ fn suggest_double_dash(definitions: &Command, line: &[OsString]) -> Option<Strin
     } else {
         "no command was given; put it after `--`, as in: "
     };
-    if words.iter().any(|word| word.as_encoded_bytes().contains(&b'@')) {
+    if words.iter().any(|word| passwords::may_be_in(&word.to_string_lossy())) {
         return Some(format!("{intro}redlock run [OPTIONS] RESOURCE... -- COMMAND"));
     }
     shown.push(if needs_shell { "-- sh -c" } else { "--" }.to_owned());

@@ -178,3 +178,73 @@ fn command_reveals_no_key_and_no_password() {
         }
     });
 }
+
+/// Returns copies of `line` in which `word` replaces an argument, precedes it, or is joined to it.
+fn with_word_in_every_position(line: &str, word: &str) -> Vec<Vec<String>> {
+    let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+    let mut lines = vec![[&words[..], &[word.to_owned()]].concat(), vec![format!("{line} {word}")]];
+    for (position, old) in words.iter().enumerate() {
+        let joined = ["", " ", "="].map(|separator| vec![format!("{old}{separator}{word}")]);
+        for new in [vec![word.to_owned()], vec![word.to_owned(), old.clone()]].into_iter().chain(joined) {
+            lines.push([&words[..position], &new, &words[position + 1..]].concat());
+        }
+    }
+    lines
+}
+
+#[test]
+fn command_reveals_no_password_in_any_position_of_its_arguments() {
+    let server = Server::start();
+    let address = server.address();
+    let urls = [
+        format!("redis://user:{PASSWORD}={PASSWORD}@{address}"),
+        format!("redis+unix:///missing.sock?pass={PASSWORD}"),
+    ];
+    let lines = [
+        "run -vn --ttl 5s job -- true",
+        "run job true",
+        "run --permits 2 --cacert ca.pem job -- true",
+        "status --json job",
+        "status --timeout 1 min job",
+        "completions bash",
+        "help run",
+        "man run",
+    ];
+    in_parallel(lines, |line| {
+        for words in urls.iter().flat_map(|url| with_word_in_every_position(line, url)) {
+            let command = CommandLine::without_nodes("").variable("REDLOCK_NODES", &address);
+            let ended = command.arguments(&words).finish();
+            assert_hides(PASSWORD, &(ended.out + &ended.full_err));
+        }
+    });
+}
+
+#[test]
+fn lock_name_with_a_password_is_locked_but_not_printed() {
+    let servers = Server::start_some(1);
+    // Messages escape the quotes and the backslash, and cut off the long name.
+    for password in [format!("a'b\"c\\ {PASSWORD}"), PASSWORD.repeat(40)] {
+        let name = format!("postgres://app:{password}@db/orders");
+        servers[0].command::<()>(&["SET", &name, "other", "PX", "600000"]);
+        for line in
+            [&["run", "-vn", &name, "--", "true"][..], &["status", &name], &["status", "--json", &name]]
+        {
+            let ended = CommandLine::new(&servers, "").arguments(line).finish();
+            let output = ended.out + &ended.full_err;
+            assert!(ended.code == 75 && output.contains("postgres://***"), "{output}");
+            assert_hides(PASSWORD, &output);
+        }
+    }
+}
+
+#[test]
+fn mistakes_and_names_without_a_password_are_still_quoted() {
+    let servers = Server::start_some(1);
+    let url = format!("redis://:{PASSWORD}@{}", servers[0].address());
+    let ended = CommandLine::new(&servers, &format!("run --node {url} --tll 5s job -- true")).finish();
+    assert!(ended.code == 64 && ended.err.contains("'--tll'"), "{}", ended.err);
+    for name in ["user@example.com", "job:42@eu", "ssh://git@host/a", "https://host:8080/users/@me"] {
+        let ended = CommandLine::new(&servers, &format!("status {name}")).finish();
+        assert!(ended.code == 0 && ended.out.contains(&format!("{name:?}: free")), "{}", ended.out);
+    }
+}
