@@ -21,7 +21,7 @@ pub struct Acquire<'a> {
     pub timeout: Duration,
     /// Whether the caller drops the request's future when `timeout` has passed.
     ///
-    /// The lock manager and the conformance suite always set this field, so your backend can ignore it. The
+    /// The lock manager always sets this field, so your backend can ignore it. The
     /// backends of this library start a timer if the field is not set, so that you can also call them
     /// directly.
     pub caller_enforces_timeout: bool,

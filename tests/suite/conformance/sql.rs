@@ -18,6 +18,8 @@ pub(super) enum Mistake {
     ExtendsAfterBriefGap,
     /// A unique index protects a missing row, but two transactions can both update an expired row.
     ReadCommitted,
+    /// Only a reader or a fenced acquire overwrites an expired row blindly.
+    OverwritesExpiredRow(Verb),
     /// `FOR UPDATE` locks an existing row, but not a missing one.
     ForUpdate,
     /// The backend does not check whether its `INSERT OR IGNORE` has inserted a row.
@@ -58,10 +60,18 @@ pub(super) async fn run(backend: Defective, request: AnyRequest, mistake: Mistak
     // A row stays when its key expires, and only a release deletes it.
     let mut rows = backend.memory();
     match (mistake, request.verb, &answer) {
-        (Mistake::ReadCommitted | Mistake::ForUpdate, Verb::Acquire, Ok(Reply::Yes)) => {
+        (
+            Mistake::ReadCommitted | Mistake::ForUpdate | Mistake::OverwritesExpiredRow(_),
+            Verb::Acquire,
+            Ok(Reply::Yes),
+        ) => {
             rows.extend(request.names.iter().map(str::to_owned));
         }
-        (Mistake::ReadCommitted | Mistake::ForUpdate, Verb::Release, _) => {
+        (
+            Mistake::ReadCommitted | Mistake::ForUpdate | Mistake::OverwritesExpiredRow(_),
+            Verb::Release,
+            _,
+        ) => {
             rows.retain(|row| request.names.iter().all(|name| name != row));
         }
         (Mistake::CachesOwnership, Verb::Acquire, Ok(Reply::Yes))
@@ -115,6 +125,15 @@ async fn with_mistake(backend: &Defective, request: &AnyRequest, mistake: Mistak
             if has_row == (mistake == Mistake::ReadCommitted) {
                 overwrite_other_holders(backend, request);
             }
+        }
+        Mistake::OverwritesExpiredRow(verb)
+            if verb == request.verb
+                && !is_acquire
+                && backend.all_free(request)
+                && request.names.iter().any(|name| backend.remembers(name)) =>
+        {
+            gap().await;
+            backend.remove(&request.names.iter().filter(|name| backend.node.readers(name) == 0).collect());
         }
         Mistake::InsertOrIgnore if is_acquire && backend.all_free(request) => {
             gap().await;
