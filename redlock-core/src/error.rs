@@ -67,8 +67,8 @@ pub enum Error {
     NoQuorum(Box<RoundReport>),
     /// So many servers rejected the request that no quorum is possible.
     ///
-    /// Typical causes are a wrong password and a missing permission. Retrying does not help, so fix the
-    /// configuration.
+    /// Typical causes are a wrong password and a missing permission. Retrying rarely helps, so fix the
+    /// configuration. A refused login can be temporary, for example while credentials are being rotated.
     #[error("too many servers rejected the request for {} ({_0})", .0.resources)]
     Rejected(Box<RoundReport>),
     /// You no longer hold the lock, so stop the work that it protects. [`Error::loss_cause`] says why the

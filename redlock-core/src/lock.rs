@@ -687,8 +687,8 @@ async fn release(state: &LeaseState, min_hold_end: Option<Instant>) -> Result<Un
             let start = nodes.now();
             if nodes.can_shorten() && !box_cold(held::shorten(nodes, claim, remaining)).await {
                 state.report_lost(Loss::Gone);
-                // The lock is lost. Keys that remain on a minority of the nodes protect nothing and would
-                // only hinder other clients, so remove them.
+                // The lock is lost. A lost lock has no minimum hold time, so remove the keys that remain on a
+                // minority of the nodes.
                 drop(nodes.release_all(claim));
                 return Ok(UnlockOutcome::NotHeld);
             }

@@ -74,7 +74,7 @@ impl State {
     /// Returns whether a request for `slot` may be sent at the time `now`.
     fn admits(&mut self, slot: u16, now: Instant) -> bool {
         // Even a full backlog blocks only the slots that have unanswered requests, so that the healthy
-        // masters of a Cluster remain available.
+        // primaries of a Cluster remain available.
         if self.total < LIMIT || !self.slots.contains_key(&slot) {
             return true;
         }

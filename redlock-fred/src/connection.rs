@@ -80,7 +80,7 @@ impl ClientConnection for Connection {
     }
 }
 
-/// Connects to the server, Cluster or Sentinel-monitored master that `config` describes.
+/// Connects to the server, Cluster or Sentinel-monitored primary that `config` describes.
 pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> {
     let classify_error = if config.server.is_centralized() && !config.uses_tls() {
         classify_connect_error

@@ -1,4 +1,4 @@
-//! Opens connections to a standalone server, a Cluster, or a master that Sentinel monitors.
+//! Opens connections to a standalone server, a Cluster, or a primary that Sentinel monitors.
 //!
 //! A `Connector` stores the redis-rs client that knows the addresses and credentials. A node calls the
 //! connector whenever it needs a new connection, either for lock requests or for release notifications.
@@ -59,7 +59,7 @@ pub(crate) enum Connector {
 
 /// A function that returns the Sentinel client for the caller's async runtime.
 ///
-/// The client keeps connections to the Sentinels open, and a task locks it while looking up the master. A
+/// The client keeps connections to the Sentinels open, and a task locks it while looking up the primary. A
 /// node that was created from URLs has one client per runtime, so that a runtime that is not running cannot
 /// block the other runtimes. A client that the caller supplied is shared by all runtimes.
 #[cfg(feature = "sentinel")]
@@ -125,7 +125,7 @@ impl Connector {
         Self::Cluster(Box::new(client))
     }
 
-    /// Creates a connector for the master that the Sentinels at `urls` know by the name `master`. Also
+    /// Creates a connector for the primary that the Sentinels at `urls` know by the name `master`. Also
     /// returns the node's default name.
     #[cfg(feature = "sentinel")]
     pub(crate) fn sentinel(

@@ -94,7 +94,7 @@ const CLUSTER: [Scheme; 4] = [
     Scheme::new("valkeys", Path::Database).fragments(INSECURE),
 ];
 /// The URL forms that are accepted for a Sentinel. They have no database path, because Sentinels have no
-/// databases and the master's database is configured separately.
+/// databases and the primary's database is configured separately.
 #[cfg(feature = "sentinel")]
 const SENTINEL: [Scheme; 4] = [
     Scheme::new("redis", Path::None).parameters(PROTOCOL),

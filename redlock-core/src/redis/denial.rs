@@ -34,7 +34,7 @@ pub(super) fn retryable_denial(error: &BackendError) -> BackendError {
 }
 
 /// Returns the error for a request that was sent to a Sentinel by mistake. The error keeps the server's
-/// message, but replaces any [`REQUIRED_COMMANDS_HINT`] with advice on how to connect to the master.
+/// message, but replaces any [`REQUIRED_COMMANDS_HINT`] with advice on how to connect to the primary.
 pub(super) fn sentinel_error(error: &BackendError) -> BackendError {
     let server_message = error.message().split(" (").next().unwrap_or_default();
     BackendError::new(BackendErrorKind::Rejected, format!("{server_message} ({SENTINEL_HINT})"))
