@@ -33,6 +33,10 @@ const REPLACEMENTS: &[(&str, &str)] = &[
     ("; use a different name or a key prefix", "; use a different name"),
     (", or connect with `open_sentinel` or `redis-sentinel://`", ""),
     (", which must be opened as one node: ", "; "),
+    (
+        "it needs a `redis-sentinel://` URL and the `sentinel-auth` feature of redlock-fred",
+        "use scheme://user:password@host:port/database",
+    ),
     ("in the library, use `open_cluster` or `redis-cluster://`; ", ""),
     (
         "enable the `tokio-rustls` or `smol-rustls` feature of redlock-redis-rs",
