@@ -15,7 +15,7 @@ use crate::{
     exit::{Failure, USAGE},
     help,
     output::utc_timestamp,
-    stray_words, usage,
+    passwords, stray_words, usage,
 };
 
 /// Parses a command line, whose first word is the program's name.
@@ -262,7 +262,8 @@ impl Run {
     /// the process ID are added later.
     pub(crate) fn note(&self) -> Option<String> {
         let default = || format!("started {}", utc_timestamp());
-        (!self.no_note).then(|| self.note.clone().unwrap_or_else(default))
+        (!self.no_note)
+            .then(|| self.note.as_deref().map_or_else(default, |note| passwords::hide(note).into_owned()))
     }
 
     /// Returns the lock's TTL. The default is capped at `--at-least`, so that a lock with a short minimum

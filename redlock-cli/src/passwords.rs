@@ -1,15 +1,29 @@
 //! Keeps the passwords on the command line out of everything that `redlock` prints.
 //!
 //! A URL can end up in any position of the command line, and many messages quote an argument or a lock name.
-//! All output therefore passes through [`hide`], and no message needs a check of its own.
+//! Every message, report and note therefore passes through [`hide`], and none needs a check of its own.
 
 use std::{borrow::Cow, env, sync::LazyLock};
+
+use serde_json::Value;
+
+use crate::address::host_and_port;
 
 /// Replaces each login and password from the arguments of this process with `***` in `text`.
 pub(crate) fn hide(text: &str) -> Cow<'_, str> {
     static SECRETS: LazyLock<Vec<Secret>> =
         LazyLock::new(|| env::args_os().flat_map(|word| secrets_in(&word.to_string_lossy())).collect());
     if SECRETS.is_empty() { text.into() } else { replace(&SECRETS, text).into() }
+}
+
+/// Applies [`hide`] to each string in `json`. Applying it to the serialized text could break the syntax.
+pub(crate) fn hide_in_json(json: &mut Value) {
+    match json {
+        Value::String(text) => *text = hide(text).into_owned(),
+        Value::Array(values) => values.iter_mut().for_each(hide_in_json),
+        Value::Object(fields) => fields.values_mut().for_each(hide_in_json),
+        _ => {}
+    }
 }
 
 /// Returns whether `word` may contain a password, or the end of a password that was split at a space. A
@@ -40,14 +54,11 @@ fn secrets_in(word: &str) -> Vec<Secret> {
             let min_len = value.find(':').map_or(value.len(), |colon| colon + 1);
             secrets.push(Secret { label: "://".to_owned(), value, min_len });
         }
-        let query = url.split_once('?').map_or("", |(_, query)| query);
-        for (key, value) in query.split('&').filter_map(|parameter| parameter.split_once('=')) {
+        for (start, _) in url.match_indices(['?', '&']) {
+            let Some((key, rest)) = url[start..].split_once('=') else { continue };
             if ["pass", "password"].iter().any(|name| key.to_lowercase().ends_with(name)) {
-                secrets.extend(spellings(value).map(|value| Secret {
-                    label: format!("{key}="),
-                    value,
-                    min_len: 1,
-                }));
+                let values = spellings(rest.split('&').next().unwrap_or_default());
+                secrets.extend(values.map(|value| Secret { label: format!("{key}="), value, min_len: 1 }));
             }
         }
     }
@@ -56,39 +67,38 @@ fn secrets_in(word: &str) -> Vec<Secret> {
 
 /// Returns the login in `url`, which is the text after `://`.
 ///
-/// In a Redis URL, the login may be a password alone, or contain a slash that the user forgot to encode.
-/// Another URL is probably a lock name, which stays readable unless it clearly has a password.
+/// A password may contain a slash that the user forgot to encode, and the login of a Redis URL may be a
+/// password alone. Another URL is probably a lock name, which stays readable unless it clearly has a
+/// password.
 fn login(url: &str, is_redis: bool) -> Option<&str> {
-    let authority = if is_redis && !url.starts_with('/') { url } else { url.split('/').next()? };
-    let (login, _) = authority.rsplit_once('@')?;
+    let authority = url.split('/').next().filter(|authority| !authority.is_empty())?;
+    let has_invalid_port = !authority.contains('@') && host_and_port(authority).0.contains(':');
+    let (login, _) = if is_redis || has_invalid_port { url } else { authority }.rsplit_once('@')?;
     (login.contains(':') || (is_redis && !login.is_empty())).then_some(login)
 }
 
-/// Returns `secret` as it is, as `{:?}` prints it, and as JSON prints it.
-fn spellings(secret: &str) -> [String; 3] {
-    let unquoted = |quoted: String| quoted[1..quoted.len() - 1].to_owned();
-    [
-        secret.to_owned(),
-        unquoted(format!("{secret:?}")),
-        unquoted(serde_json::Value::from(secret).to_string()),
-    ]
+/// Returns `secret` as it is, and as `{:?}` prints it.
+fn spellings(secret: &str) -> [String; 2] {
+    let quoted = format!("{secret:?}");
+    [secret.to_owned(), quoted[1..quoted.len() - 1].to_owned()]
 }
 
 fn replace(secrets: &[Secret], text: &str) -> String {
     let (mut shown, mut rest) = (String::new(), text);
-    while let Some(letter) = rest.chars().next() {
+    // Every label starts with one of these characters.
+    while let Some(start) = rest.find([':', '?', '&']) {
+        let (before, candidate) = rest.split_at(start);
         let matches =
-            secrets.iter().filter_map(|secret| Some((secret.len_at_start_of(rest)?, &secret.label)));
-        let consumed = if let Some((len, label)) = matches.max() {
-            shown.extend([label, "***"]);
-            len
+            secrets.iter().filter_map(|secret| Some((secret.len_at_start_of(candidate)?, &secret.label)));
+        if let Some((len, label)) = matches.max() {
+            shown.extend([before, label, "***"]);
+            rest = &candidate[len..];
         } else {
-            shown.push(letter);
-            letter.len_utf8()
-        };
-        rest = &rest[consumed..];
+            shown.push_str(&rest[..=start]);
+            rest = &candidate[1..];
+        }
     }
-    shown
+    shown + rest
 }
 
 impl Secret {
@@ -113,6 +123,8 @@ mod tests {
             ("unix:///run/redis@1?db=1&pass=pw&a=b", "unix:///run/redis@1?db=1&pass=***&a=b"),
             ("redis-sentinel://a?sentinelPassword=pw", "redis-sentinel://a?sentinelPassword=***"),
             ("postgres://app:pä@db/a@b", "postgres://***@db/a@b"),
+            ("postgres://app:p/w@db/a", "postgres://***@db/a"),
+            ("compass=north https://a?pass=nope", "compass=north https://a?pass=***"),
             ("redis://a:6379", "redis://a:6379"),
             ("redis://@a?pass=", "redis://@a?pass="),
         ] {

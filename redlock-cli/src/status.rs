@@ -23,6 +23,7 @@ use crate::{
     node_report::{Facts, NodeReport, Skew, TrialWrite, Vote},
     nodes,
     output::{self, Output, readable},
+    passwords,
 };
 
 /// The results of querying one node.
@@ -41,7 +42,13 @@ pub(crate) async fn status(arguments: &Status, output: &Output) -> Result<u8, Fa
     let resources: Resources = locks(&arguments.resources, arguments.permits).into();
     let answers = join_all(nodes.iter().map(|node| query_node(node, &resources, arguments.timeout))).await;
     let report = Report::new(&nodes, answers, &resources, arguments);
-    output::print(&if arguments.json { format!("{:#}\n", report.json()) } else { report.text() })?;
+    if arguments.json {
+        let mut json = report.json();
+        passwords::hide_in_json(&mut json);
+        output::print(&format!("{json:#}\n"))?;
+    } else {
+        output::print(&passwords::hide(&report.text()))?;
+    }
     Ok(report.code)
 }
 

@@ -13,7 +13,7 @@ use redlock_tests::harness::server::{ReservedPort, Server};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::cli::{
-    process::{CommandLine, in_parallel},
+    process::{CommandLine, in_parallel, soon},
     runs::tls::{files, write_certificates},
 };
 
@@ -235,6 +235,26 @@ fn lock_name_with_a_password_is_locked_but_not_printed() {
             assert_hides(PASSWORD, &output);
         }
     }
+}
+
+#[test]
+fn password_in_a_note_does_not_reach_other_clients() {
+    let servers = Server::start_some(1);
+    let line = CommandLine::new(&servers, &format!("run --note redis://:{PASSWORD}@a job"));
+    let mut holder = line.script("echo $$ >up; exec sleep 100").start();
+    holder.wait_for("up");
+    let report = || CommandLine::new(&servers, "status job").finish().out;
+    assert!(soon(|| report().contains("redis://")), "{}", report());
+    assert_hides(PASSWORD, &report());
+}
+
+#[test]
+fn hiding_a_password_leaves_json_valid_and_help_unchanged() {
+    let servers = Server::start_some(1);
+    let ended = CommandLine::new(&servers, "status --json redis://u:\"x@h redis://u:").finish();
+    serde_json::from_str::<serde_json::Value>(&ended.out).unwrap();
+    let help = |line| CommandLine::without_nodes(line).finish().out;
+    assert_eq!(help("run --node redis://a:pw@h --help"), help("run --help"));
 }
 
 #[test]
