@@ -37,7 +37,7 @@ pub(crate) enum Proof {
     /// The script returns this unique tag together with its result.
     Tag(String),
     /// The command is the `SET NX GET` of a user who may not run scripts, and its grant is a plain nil. This
-    /// second command confirms a grant by returning the lock token.
+    /// second command confirms a grant by returning the lock token, which no other attempt uses.
     Confirmation(Packed),
     /// The command is a native release, whose reply cannot grant a lock.
     Unnecessary,

@@ -44,9 +44,11 @@ async fn discarded_reply_of_the_application_does_not_grant_a_held_lock(
         Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(s(10)).build().unwrap();
     redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
 
-    let (token, names) =
-        ("0".repeat(40).parse().unwrap(), ["first", "held", "last", "spare"].map(Resources::from));
-    let requests = names.iter().map(|name| node.acquire(Acquire::new(name, &token, TTL, s(2))));
+    // Like the lock manager, the test uses a new lock token for each attempt.
+    let names = ["first", "held", "last", "spare"].map(Resources::from);
+    let tokens = ["1", "2", "3", "4"].map(|digit| digit.repeat(40).parse().unwrap());
+    let requests =
+        names.iter().zip(&tokens).map(|(name, token)| node.acquire(Acquire::new(name, token, TTL, s(2))));
     let (_, replies) = tokio::join!(biased; client.mget::<(), _>(vec!["kind", "a", "b"]), join_all(requests));
 
     assert!(!matches!(replies[1], Ok(AcquireReply::Granted)), "two holders");
