@@ -1,9 +1,9 @@
 //! Runs the background task that extends the locks that are being kept alive.
 //!
 //! A lock manager has one [`Extender`] per async runtime, and its single task serves all registered locks
-//! with one timer. The task starts with the first lock and exits when no lock is left. It limits the number
-//! of extensions in flight, and lowers that limit when replies become slow. If more extensions are due than
-//! the limit allows, the locks that are closest to expiring go first.
+//! with one timer. The task starts with the first lock and exits when no lock is left. `pace.rs` limits the
+//! number of extensions in flight. If more extensions are due than the limit allows, the locks that are
+//! closest to expiring go first, and the locks that probably cannot be saved go last.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +12,7 @@ use std::{
     panic::AssertUnwindSafe,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, Waker},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use futures_util::{
@@ -21,35 +21,28 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 
+use self::pace::{Outcome, Pace};
 use crate::{rules::renewal::Renewal, runtime::BoxFuture, settings::Settings};
+
+pub(crate) mod pace;
 
 /// A lock that the background task can extend.
 pub(crate) trait Extendable: fmt::Debug + Send + Sync {
-    /// Makes one attempt to extend the lock, and returns when the next attempt is due. Returns `None` if the
-    /// lock needs no further extensions, because it is lost or its maximum hold has passed.
-    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<NextExtension>>;
+    /// Makes one attempt to extend the lock, and returns its outcome and the timing of the next attempt.
+    /// Returns `None` if the lock needs no further extensions, because it is lost or its maximum hold has
+    /// passed.
+    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<(Outcome, NextExtension)>>;
 }
 
-/// The timing of a lock's next extension, and how quickly its last extension completed.
+/// The timing of a lock's next extension.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NextExtension {
     /// The time at which the extension should start.
     pub(crate) due: Instant,
     /// The time at which the lock expires unless it is extended.
     pub(crate) deadline: Instant,
-    pub(crate) load: Load,
-}
-
-/// How busy the nodes or this process appeared to be during an extension. The task uses this to adjust the
-/// number of extensions that may be in flight.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Load {
-    /// The extension took at most a quarter of the node timeout. The limit rises by one.
-    Light,
-    /// The extension took more than a quarter of the node timeout. The limit falls by one.
-    Heavy,
-    /// The extension failed because too few nodes replied in time. The limit falls by about an eighth.
-    Overloaded,
+    /// The node timeout for the lock's TTL.
+    pub(crate) timeout: Duration,
 }
 
 /// Extends the locks that one lock manager keeps alive on one async runtime. Its background task runs only
@@ -63,19 +56,19 @@ pub(crate) struct Extender {
 /// The registered locks and the order of their extensions, shared by the guards and the background task.
 #[derive(Debug, Default)]
 struct Schedule {
-    /// All registered locks, by ID. Each lock is also in `upcoming` or `overdue`, unless its extension is in
-    /// flight.
+    /// All registered locks, by ID. Each lock is also in `upcoming`, `overdue` or `doubtful`, unless its
+    /// extension is in flight.
     locks: BTreeMap<u64, ScheduledLock>,
     last_id: u64,
     /// The IDs of the locks whose extension is not due yet, ordered by the time at which it becomes due.
     upcoming: BTreeSet<(Instant, u64)>,
     /// The IDs of the locks whose extension is due but has not started, ordered by the time at which the lock
-    /// expires. With this order, an overloaded process loses only the locks that it has no capacity to
-    /// extend, instead of all its locks.
+    /// expires.
     overdue: BTreeSet<(Instant, u64)>,
-    /// The number of extensions that may be in flight. The task lowers this limit when replies become slow,
-    /// so that it backs off before requests start to time out.
-    concurrency_limit: usize,
+    /// The locks that were moved out of `overdue` because their extension would probably fail. They get only
+    /// the spare capacity, so that they cannot make other locks expire too.
+    doubtful: BTreeSet<(Instant, u64)>,
+    pace: Pace,
     /// Whether the background task has been spawned and has not yet exited or been dropped.
     has_task: bool,
     /// The time for which the task has set its timer, or `None` if no extension is upcoming.
@@ -85,20 +78,48 @@ struct Schedule {
     waker: Option<Waker>,
 }
 
+impl Schedule {
+    /// Chooses the lock to extend next, removes it from the locks that are due, and returns its ID.
+    fn take_most_urgent(&mut self, now: Instant) -> Option<u64> {
+        // An expired lock needs no request, so reporting its loss does not delay the other locks.
+        if self.doubtful.first().is_some_and(|(deadline, _)| *deadline <= now) {
+            return self.doubtful.pop_first().map(|(_, id)| id);
+        }
+        let replied_by = now + self.pace.time_needed();
+        let is_promising = |lock: &ScheduledLock| {
+            lock.next.deadline >= replied_by && !lock.is_failing && self.pace.is_sufficient(lock.next.timeout)
+        };
+        while let Some((deadline, id)) = self.overdue.pop_first() {
+            if self.locks.get(&id).is_some_and(is_promising) {
+                return Some(id);
+            }
+            self.doubtful.insert((deadline, id));
+        }
+        let next = *self.doubtful.range((replied_by, 0)..).next().or(self.doubtful.last())?;
+        self.doubtful.take(&next).map(|(_, id)| id)
+    }
+}
+
 /// A registered lock and the state of its extensions.
 #[derive(Clone, Debug)]
 struct ScheduledLock {
     lock: Arc<dyn Extendable>,
     renewal: Renewal,
     next: NextExtension,
+    /// Whether the lock's latest extension failed.
+    has_failed: bool,
+    /// Whether the next extension will probably fail too, because the latest extension was denied or the
+    /// latest two have failed.
+    is_failing: bool,
+    /// How many other extensions were in flight when the lock's latest extension started.
+    others_in_flight: usize,
     /// The handle that cancels the lock's extension, while an extension is in flight.
     abort_handle: Option<AbortHandle>,
 }
 
 impl Extender {
     pub(crate) fn new(settings: Arc<Settings>) -> Self {
-        let state = Schedule { concurrency_limit: MIN_CONCURRENCY, ..Schedule::default() };
-        Self { settings, state: Mutex::new(state) }
+        Self { settings, state: Mutex::default() }
     }
 
     /// Starts extending `lock`, and continues until the returned entry is dropped. Spawns the background task
@@ -114,7 +135,16 @@ impl Extender {
             state.last_id += 1;
             let id = state.last_id;
             state.upcoming.insert((next.due, id));
-            state.locks.insert(id, ScheduledLock { lock, renewal, next, abort_handle: None });
+            let scheduled = ScheduledLock {
+                lock,
+                renewal,
+                next,
+                has_failed: false,
+                is_failing: false,
+                others_in_flight: 0,
+                abort_handle: None,
+            };
+            state.locks.insert(id, scheduled);
             let must_spawn = !std::mem::replace(&mut state.has_task, true);
             let is_due_first = state.wake_at.is_none_or(|wake_at| next.due < wake_at);
             (id, must_spawn, if is_due_first { state.waker.take() } else { None })
@@ -166,6 +196,7 @@ impl Drop for ExtenderEntry {
             let Some(scheduled) = state.locks.remove(&self.id) else { return };
             state.upcoming.remove(&(scheduled.next.due, self.id));
             state.overdue.remove(&(scheduled.next.deadline, self.id));
+            state.doubtful.remove(&(scheduled.next.deadline, self.id));
             // After the last lock has been removed, wake the task so that it exits.
             let waker = if state.locks.is_empty() { state.waker.take() } else { None };
             (scheduled, waker)
@@ -217,14 +248,14 @@ impl Driver {
                 state.overdue.insert((deadline, id));
             }
         }
-        if in_flight < state.concurrency_limit
-            && let Some((_, id)) = state.overdue.pop_first()
+        if in_flight < state.pace.limit()
+            && let Some(id) = state.take_most_urgent(now)
             && let Some(scheduled) = state.locks.get_mut(&id)
         {
             // Store the abort handle while still holding the mutex, so that a guard that is dropped from now
             // on can cancel this extension.
             let (abort_handle, abort_registration) = AbortHandle::new_pair();
-            scheduled.abort_handle = Some(abort_handle);
+            (scheduled.abort_handle, scheduled.others_in_flight) = (Some(abort_handle), in_flight);
             return Step::Extend(id, scheduled.clone(), abort_registration);
         }
         state.wake_at = state.upcoming.first().map(|(due, _)| *due);
@@ -236,7 +267,7 @@ impl Driver {
         Step::Wait(wake_at)
     }
 
-    /// Returns a future that extends one lock, and yields the lock's ID with its next extension.
+    /// Returns a future that extends one lock, and yields the lock's ID with the result.
     ///
     /// A panic in the extension is caught. It stops the extensions of this lock only, and the task continues
     /// with the other locks.
@@ -244,32 +275,28 @@ impl Driver {
         id: u64,
         scheduled: ScheduledLock,
         abort_registration: AbortRegistration,
-    ) -> BoxFuture<(u64, Option<NextExtension>)> {
+    ) -> BoxFuture<(u64, Option<(Outcome, NextExtension)>)> {
         let extension = AssertUnwindSafe(scheduled.lock.extend_once(scheduled.renewal)).catch_unwind();
         let extension = Abortable::new(extension, abort_registration);
-        Box::pin(extension.map(move |next| (id, next.ok().and_then(Result::ok).flatten())))
+        Box::pin(extension.map(move |result| (id, result.ok().and_then(Result::ok).flatten())))
     }
 
-    /// Handles a completed extension: adjusts the concurrency limit, and schedules the lock's next extension.
-    /// Removes the lock if `next` is `None`.
-    fn finish(&self, id: u64, next: Option<NextExtension>) {
+    /// Handles a completed extension: records its outcome, and schedules the lock's next extension. Removes
+    /// the lock if `result` is `None`.
+    fn finish(&self, id: u64, result: Option<(Outcome, NextExtension)>) {
         let removed = {
-            let mut state = self.extender.state();
-            if let Some(next) = next {
-                let concurrency_limit = match next.load {
-                    Load::Light => state.concurrency_limit + 1,
-                    Load::Heavy => state.concurrency_limit - 1,
-                    Load::Overloaded => state.concurrency_limit / 8 * 7,
-                };
-                state.concurrency_limit = concurrency_limit.clamp(MIN_CONCURRENCY, MAX_CONCURRENCY);
-            }
-            match (state.locks.get_mut(&id), next) {
-                (Some(scheduled), Some(next)) => {
+            let Schedule { locks, upcoming, pace, .. } = &mut *self.extender.state();
+            match (locks.get_mut(&id), result) {
+                (Some(scheduled), Some((outcome, next))) => {
+                    pace.record(outcome, next.timeout, scheduled.others_in_flight);
+                    let has_failed = !matches!(outcome, Outcome::Extended(_));
+                    scheduled.is_failing = outcome == Outcome::Denied || has_failed && scheduled.has_failed;
+                    scheduled.has_failed = has_failed;
                     (scheduled.next, scheduled.abort_handle) = (next, None);
-                    state.upcoming.insert((next.due, id));
+                    upcoming.insert((next.due, id));
                     None
                 }
-                _ => state.locks.remove(&id),
+                _ => locks.remove(&id),
             }
         };
         drop(removed);
@@ -303,8 +330,8 @@ async fn drive(mut driver: Driver) {
     let mut timer = Timer::default();
     poll_fn(|cx| {
         for _ in 0..STEPS_PER_POLL {
-            while let Poll::Ready(Some((id, next))) = in_flight.poll_next_unpin(cx) {
-                driver.finish(id, next);
+            while let Poll::Ready(Some((id, result))) = in_flight.poll_next_unpin(cx) {
+                driver.finish(id, result);
             }
             match driver.step(in_flight.len(), cx) {
                 Step::Extend(id, scheduled, abort_registration) => {
@@ -345,28 +372,19 @@ impl Timer {
     }
 }
 
-/// The upper bound of the limit on extensions in flight. A process that keeps up with its extensions needs
-/// far fewer.
-const MAX_CONCURRENCY: usize = 512;
-/// The initial value and the lower bound of the limit on extensions in flight. The limit falls back to this
-/// value while the nodes are unresponsive.
-const MIN_CONCURRENCY: usize = 16;
 /// The number of steps, such as starting an extension, after which the task yields to other tasks.
 const STEPS_PER_POLL: usize = 32;
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        sync::atomic::{AtomicUsize, Ordering},
-        time::Duration,
-    };
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use tokio::{
         runtime::Handle,
         time::{Instant as TokioInstant, sleep},
     };
 
-    use super::*;
+    use super::{pace::MIN_CONCURRENCY, *};
     use crate::{
         rules::drift::{Drift, Ttl},
         runtime::TokioRuntime,
@@ -393,7 +411,7 @@ mod tests {
     }
 
     impl Extendable for TestLock {
-        fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<NextExtension>> {
+        fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<(Outcome, NextExtension)>> {
             self.begun.fetch_add(1, Ordering::Relaxed);
             Box::pin(async move {
                 let _ended = Ended(&self.ended);
@@ -405,11 +423,8 @@ mod tests {
                 let now = TokioInstant::now().into_std();
                 let failed = matches!(self.kind, Kind::Failing);
                 let due = if failed { renewal.retry_due(now) } else { renewal.next_due(now, |_| 0) };
-                Some(NextExtension {
-                    due,
-                    deadline: now + TTL,
-                    load: if failed { Load::Overloaded } else { Load::Light },
-                })
+                let outcome = if failed { Outcome::Denied } else { Outcome::Extended(Duration::ZERO) };
+                Some((outcome, NextExtension { due, deadline: now + TTL, timeout: TTL }))
             })
         }
     }
@@ -432,7 +447,7 @@ mod tests {
         fn registered(extender: &Arc<Extender>, kind: Kind) -> (Arc<Self>, ExtenderEntry) {
             let lock = Self::new(kind);
             let now = extender.settings.now();
-            let first = NextExtension { due: now + TTL / 3, deadline: now + TTL, load: Load::Light };
+            let first = NextExtension { due: now + TTL / 3, deadline: now + TTL, timeout: TTL };
             let entry = extender.register(lock.clone(), renewal(), first);
             (lock, entry)
         }
@@ -538,7 +553,7 @@ mod tests {
                 extender.register(
                     lock,
                     renewal(),
-                    NextExtension { due: now, deadline: now + deadline, load: Load::Light },
+                    NextExtension { due: now, deadline: now + deadline, timeout: TTL },
                 ),
             )
         };

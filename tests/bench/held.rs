@@ -1,6 +1,6 @@
 //! The `held` row, which measures the cost of keeping many locks alive: the memory per lock, and the CPU time
 //! needed to extend the locks. A worker process holds the locks, so that the other rows do not affect its
-//! memory usage.
+//! memory usage. The row also measures how many locks one process can keep alive.
 
 use std::{
     fs,
@@ -8,20 +8,20 @@ use std::{
 };
 
 use async_trait::async_trait;
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use redlock_core::{
     Acquire, AcquireReply, BackendError, Extend, KeepAlive, Lock, LockBackend, Redlock, Release, ReleaseReply,
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Plan,
+    Plan, TTL,
     contender::cpu,
     table::Line,
     urls,
     worker::{Order, Worker},
 };
-use crate::harness::server::Server;
+use crate::harness::{adapter::Adapter, server::Server};
 
 /// The cost of holding many locks, as measured by the worker process.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ pub(crate) struct Held {
 
 /// Measures 100,000 locks on stub nodes that grant every request, and 10,000 locks on real servers. Each
 /// measurement must outlast the TTL, so this row runs only one round.
-pub(crate) fn held(_: &Plan) -> Vec<Line> {
+pub(crate) fn held(plan: &Plan) -> Vec<Line> {
     let order = Order::Hold { locks: 100_000, ttl: Duration::from_secs(30) };
     let many: Held = Worker::start(&[]).call(&order);
 
@@ -43,6 +43,8 @@ pub(crate) fn held(_: &Plan) -> Vec<Line> {
     let (mut worker, used_before) = (Worker::start(&urls(&servers)), used());
     let fewer: Held = worker.call(&Order::Hold { locks: 10_000, ttl: Duration::from_secs(10) });
     let node_bytes = (used() - used_before) / 10_000.0;
+    drop((worker, servers));
+    let [redis_rs, fred] = [Adapter::RedisRs, Adapter::Fred].map(|adapter| plan.block_on(capacity(adapter)));
     vec![
         Line::new(
             "100,000 locks kept alive: client memory per lock, excluding its name",
@@ -59,7 +61,27 @@ pub(crate) fn held(_: &Plan) -> Vec<Line> {
             " B",
             vec![node_bytes],
         ),
+        Line::new("locks that one process keeps alive, TTL 10 s", "", vec![redis_rs as f64]),
+        Line::new("locks that one process keeps alive with fred, TTL 10 s", "", vec![fred as f64]),
     ]
+}
+
+/// Adds locks in steps of 20,000, up to a million, and returns the highest number that survived for two TTLs.
+async fn capacity(adapter: Adapter) -> usize {
+    let servers = Server::start_some(3);
+    let redlock = adapter.manager(&servers).build().expect("the list of servers is valid");
+    let lock = async |number| redlock.lock(name("lock", number), TTL).await.map(Lock::keep_alive);
+    let mut held = Vec::new();
+    while held.len() < 1_000_000 {
+        let step = stream::iter(held.len()..held.len() + 20_000).map(&lock).buffer_unordered(256);
+        let Ok(added) = step.try_collect::<Vec<_>>().await else { break };
+        tokio::time::sleep(2 * TTL).await;
+        if !held.iter().chain(&added).all(KeepAlive::is_valid) {
+            break;
+        }
+        held.extend(added);
+    }
+    held.len()
 }
 
 /// Acquires `locks` locks, keeps them alive for long enough to be extended at least twice, and returns the

@@ -7,13 +7,16 @@
 use std::{fmt, num::NonZeroU64, sync::Arc, time::Duration};
 
 use crate::{
-    error::Error,
-    extender::{Extendable, ExtenderEntry, Load, NextExtension},
+    error::{
+        Error,
+        reply::{NodeOutcome, NodeReply},
+    },
+    extender::{Extendable, ExtenderEntry, NextExtension, pace::Outcome},
     lock::{
         Lock, UnlockOutcome,
         lease::{Lease, LeaseRef, LeaseState},
     },
-    rules::renewal::Renewal,
+    rules::{quorum::quorum, renewal::Renewal},
     runtime::BoxFuture,
 };
 
@@ -55,7 +58,7 @@ use crate::{
 ///
 /// Each lock manager uses one background task per async runtime for all its guards. The task starts with the
 /// first guard and ends with the last. If the task falls behind, it first extends the locks that are closest
-/// to expiring.
+/// to expiring. Locks that it probably cannot save go last.
 #[must_use = "dropping a lock releases it; bind it with `let lock = ..`, because `let _ = ..` drops it"]
 pub struct KeepAlive {
     /// The lock's registration with the extender. This field must come before `lock`, so that dropping the
@@ -72,7 +75,7 @@ impl KeepAlive {
         let deadline = state.valid_until();
         let (now, confirmed_at) = (nodes.now(), state.confirmed_at());
         let due = renewal.first_due(now, confirmed_at, |max| nodes.random_up_to(max));
-        let next = NextExtension { due, deadline, load: Load::Light };
+        let next = NextExtension { due, deadline, timeout: nodes.timeout(lock.ttl()) };
         // Never borrow another runtime's extender, because the extensions would stall whenever that runtime
         // does.
         let entry = nodes.extenders.get_or_borrow(|| false).register(state.uncounted_ref(), renewal, next);
@@ -246,24 +249,41 @@ impl fmt::Debug for KeepAlive {
 }
 
 impl Extendable for LeaseState {
-    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<NextExtension>> {
+    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<(Outcome, NextExtension)>> {
         Box::pin(async move {
             let nodes = &self.nodes;
             let start = nodes.now();
             let ttl = renewal.ttl(start)?;
             let remaining = self.valid_until().saturating_duration_since(start);
+            let unwritten: Vec<_> =
+                (0..nodes.len()).filter(|node| !self.claim.ledger.may_be_written(*node)).collect();
             let extended = self.extend_within(ttl, renewal.timeout(remaining), renewal.until()).await;
-            let due = match &extended {
-                Ok(()) => renewal.next_due(start, |max| nodes.random_up_to(max)),
+            let now = nodes.now();
+            let outcome = match &extended {
+                Ok(()) => Outcome::Extended(now - start),
                 Err(Error::Lost(_)) => return None,
-                Err(_) => renewal.retry_due(nodes.now()),
+                Err(Error::NoQuorum(report)) => outcome_of_failure(&report.replies, &unwritten, now - start),
+                Err(_) => Outcome::Denied,
             };
-            let load = match extended {
-                Err(Error::NoQuorum(_)) => Load::Overloaded,
-                _ if nodes.now() - start > nodes.timeout(ttl) / 4 => Load::Heavy,
-                _ => Load::Light,
+            let due = match extended {
+                Ok(()) => renewal.next_due(start, |max| nodes.random_up_to(max)),
+                Err(_) => renewal.retry_due(now),
             };
-            Some(NextExtension { due, deadline: self.valid_until(), load })
+            Some((outcome, NextExtension { due, deadline: self.valid_until(), timeout: nodes.timeout(ttl) }))
         })
+    }
+}
+
+/// Classifies an extension that got no quorum after `waited`. `unwritten` lists the nodes that never had the
+/// lock's keys, to which `held::extend` writes the keys if they refuse.
+fn outcome_of_failure(replies: &[NodeReply], unwritten: &[usize], waited: Duration) -> Outcome {
+    let is_refusal = |reply: &NodeReply| matches!(reply.outcome, NodeOutcome::Refused);
+    let is_vote = |reply: &&NodeReply| is_refusal(reply) || matches!(reply.outcome, NodeOutcome::Granted);
+    if replies.iter().filter(is_vote).count() < quorum(replies.len()) {
+        Outcome::Unanswered(waited)
+    } else if replies.iter().any(|reply| is_refusal(reply) && unwritten.contains(&reply.node)) {
+        Outcome::Repaired
+    } else {
+        Outcome::Denied
     }
 }

@@ -1,0 +1,111 @@
+//! Decides how many extensions may be in flight, and estimates how long the next extension will take.
+//!
+//! A slow reply has two possible causes, which need opposite responses. If the quorum is far away, more
+//! extensions must be in flight to keep up. If the extensions are queueing, fewer must be, or they will time
+//! out. To tell the causes apart, this module measures the distance only with extensions that start while few
+//! others are in flight, and takes any further delay for queueing.
+
+use std::time::Duration;
+
+/// The result of one extension.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// A quorum confirmed the extension after this time.
+    Extended(Duration),
+    /// The extension failed, but wrote the keys to a node that never had them, so the next try may succeed.
+    Repaired,
+    /// Enough nodes replied, but too few of them confirmed the extension.
+    Denied,
+    /// Too few nodes had voted when the extension failed after this time.
+    Unanswered(Duration),
+}
+
+/// What the background task has learned from its extensions so far.
+#[derive(Debug)]
+pub(super) struct Pace {
+    /// The number of extensions that may be in flight.
+    limit: usize,
+    /// The average duration of recent extensions.
+    round_trip: Duration,
+    /// The average duration of recent extensions that started while few others were in flight.
+    unloaded_round_trip: Duration,
+    /// How long an extension waited in vain although few others were in flight. Any faster success resets
+    /// this time to zero.
+    insufficient_timeout: Duration,
+}
+
+impl Pace {
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Returns how much validity a lock needs for its extension to finish in time, with a margin for slower
+    /// replies.
+    pub(super) fn time_needed(&self) -> Duration {
+        2 * self.round_trip
+    }
+
+    /// Returns whether a quorum can be expected to reply within `timeout`.
+    pub(super) fn is_sufficient(&self, timeout: Duration) -> bool {
+        timeout > self.insufficient_timeout
+    }
+
+    /// Records an extension with this node `timeout` that started while `others` were in flight.
+    ///
+    /// The limit falls by one if the extension went unanswered, or if queueing used more than 25% of the time
+    /// that the distance leaves before the timeout. Otherwise the limit rises by one. The limit stops falling
+    /// at half of `others`, because one long queue delays all extensions in flight.
+    pub(super) fn record(&mut self, outcome: Outcome, timeout: Duration, others: usize) {
+        let is_unloaded = others < MIN_CONCURRENCY;
+        let is_overloaded = match outcome {
+            Outcome::Extended(took) => {
+                // If this process was paused during the extension, the measured time includes the pause.
+                let took = took.min(timeout);
+                self.round_trip = moving_average(self.round_trip, took);
+                if is_unloaded {
+                    self.unloaded_round_trip = moving_average(self.unloaded_round_trip, took);
+                }
+                if took < self.insufficient_timeout {
+                    self.insufficient_timeout = Duration::ZERO;
+                }
+                took > self.unloaded_round_trip + timeout.saturating_sub(self.unloaded_round_trip) / 4
+            }
+            // A majority replied in time, even if the extension then waited for a hung node.
+            Outcome::Repaired | Outcome::Denied => false,
+            Outcome::Unanswered(waited) => {
+                if is_unloaded {
+                    self.insufficient_timeout = self.insufficient_timeout.max(waited.min(timeout));
+                }
+                true
+            }
+        };
+        if !is_overloaded {
+            self.limit = (self.limit + 1).min(MAX_CONCURRENCY);
+        } else if self.limit > (others / 2).max(MIN_CONCURRENCY) {
+            self.limit -= 1;
+        }
+    }
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self {
+            limit: MIN_CONCURRENCY,
+            round_trip: Duration::ZERO,
+            unloaded_round_trip: Duration::ZERO,
+            insufficient_timeout: Duration::ZERO,
+        }
+    }
+}
+
+/// Adds a sample to an average. After [`MIN_CONCURRENCY`] samples, the old average has only 1% of the weight.
+fn moving_average(average: Duration, sample: Duration) -> Duration {
+    (3 * average + sample) / 4
+}
+
+/// The upper bound of the limit on extensions in flight. It determines the capacity for a distant quorum,
+/// which `docs/performance.md` states.
+const MAX_CONCURRENCY: usize = 512;
+/// The initial value and the lower bound of the limit on extensions in flight. The limit falls back to this
+/// value while the nodes are unresponsive.
+pub(super) const MIN_CONCURRENCY: usize = 16;
