@@ -3,9 +3,18 @@
 //! Each method of [`Node`] turns its request into a [`Command`], sends the command through a [`Call`], and
 //! interprets the reply. The connections are managed by one [`Link`] per async runtime.
 
-use std::{fmt, pin::pin, sync::Arc, time::Duration};
+use std::{
+    fmt,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use async_trait::async_trait;
+use futures_util::TryFutureExt as _;
 
 use super::{
     call::Call,
@@ -50,6 +59,9 @@ use crate::{
 /// connection. Clones of a node share all of these connections.
 pub struct Node<C: ClientConnection> {
     links: Arc<PerRuntime<Link<C>>>,
+    /// Whether any of the links has connected. Until then, no request has been sent. The caller's link alone
+    /// cannot show that, because a request can be sent on one runtime and time out on another.
+    has_ever_connected: Arc<AtomicBool>,
     name: Option<Arc<str>>,
 }
 
@@ -62,13 +74,7 @@ impl<C: ClientConnection> Node<C> {
     /// lock is released. If you pass `None`, waiting calls get no notifications from this server and try
     /// again only when their retry delay ends.
     pub fn server(connect: Connect<C>, tracking: Option<Tracking<C>>) -> Self {
-        Self::with_link_factory(move || {
-            Link::new(
-                connect.clone(),
-                LeadsTo::Server,
-                tracking.as_ref().map(|tracking| Arc::new(tracking.watcher())),
-            )
-        })
+        Self::with_connect(connect, LeadsTo::Server, tracking)
     }
 
     /// Creates a single node for a whole Redis Cluster.
@@ -77,7 +83,7 @@ impl<C: ClientConnection> Node<C> {
     /// uses scripts, because the Cluster's servers may support different native commands. The node cannot
     /// watch keys or report an uptime.
     pub fn cluster(connect: Connect<C>) -> Self {
-        Self::with_link_factory(move || Link::new(connect.clone(), LeadsTo::Cluster, None))
+        Self::with_connect(connect, LeadsTo::Cluster, None)
     }
 
     /// Creates a node that uses a connection that the caller manages.
@@ -87,12 +93,23 @@ impl<C: ClientConnection> Node<C> {
     /// The node therefore does not ask the server for its identity or uptime, and cannot report them. The
     /// node cannot watch keys either.
     pub fn over(connection: C, leads_to: LeadsTo) -> Self {
-        Self::with_link_factory(move || Link::caller_managed(connection.clone(), leads_to))
+        let links = PerRuntime::new(move || Link::caller_managed(connection.clone(), leads_to));
+        Self { links: Arc::new(links), has_ever_connected: Arc::new(true.into()), name: None }
     }
 
-    /// Creates a node that calls `new_link` once for each async runtime from which the node is used.
-    fn with_link_factory(new_link: impl Fn() -> Link<C> + Send + Sync + 'static) -> Self {
-        Self { links: Arc::new(PerRuntime::new(new_link)), name: None }
+    /// Creates a node that opens a separate connection for each async runtime.
+    fn with_connect(connect: Connect<C>, leads_to: LeadsTo, tracking: Option<Tracking<C>>) -> Self {
+        let has_ever_connected = Arc::new(AtomicBool::new(false));
+        let flag = has_ever_connected.clone();
+        let connect: Connect<C> = Arc::new(move || {
+            let flag = flag.clone();
+            Box::pin(connect().inspect_ok(move |_| flag.store(true, Ordering::SeqCst)))
+        });
+        let links = PerRuntime::new(move || {
+            let watcher = tracking.as_ref().map(|tracking| Arc::new(tracking.watcher()));
+            Link::new(connect.clone(), leads_to, watcher)
+        });
+        Self { links: Arc::new(links), has_ever_connected, name: None }
     }
 
     /// Sets the name that identifies this node in error messages.
@@ -125,7 +142,11 @@ impl<C: ClientConnection> Node<C> {
 
 impl<C: ClientConnection> Clone for Node<C> {
     fn clone(&self) -> Self {
-        Self { links: self.links.clone(), name: self.name.clone() }
+        Self {
+            links: self.links.clone(),
+            has_ever_connected: self.has_ever_connected.clone(),
+            name: self.name.clone(),
+        }
     }
 }
 
@@ -252,7 +273,8 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     /// Returns the error for a request that timed out. If the last connection attempt failed, the error
     /// includes the cause, because a request can time out while it waits for the next attempt.
     fn timed_out(&self, timeout: Duration) -> BackendError {
-        self.link().timed_out(timeout)
+        let error = self.link().timed_out(timeout);
+        if self.has_ever_connected.load(Ordering::SeqCst) { error } else { error.unsent() }
     }
 
     /// Returns `true` once the node has connected. A node created by [`Node::over`] always counts as

@@ -78,25 +78,25 @@ pub(crate) struct PendingRelease {
     /// The earliest time for the retry. The delay lets a write that is still in the buffers of a broken
     /// connection reach the server first.
     pub(crate) due: Instant,
-    /// The time by which the keys have expired by themselves, so that the release can be dropped.
-    expires: Instant,
-    /// The upper limit for `expires`, so that a node that never returns does not keep the release queued
-    /// forever.
-    max_expires: Instant,
+    queued_at: Instant,
+    /// The node's position in the claim's ledger.
+    node: usize,
 }
 
 impl PendingRelease {
-    pub(crate) fn new(claim: Arc<Claim>, now: Instant, due: Instant) -> Self {
-        let ttl = claim.ledger.ttl().get();
-        Self { claim, due, expires: now + ttl, max_expires: now + ttl * MAX_TTLS }
+    pub(crate) fn new(claim: Arc<Claim>, node: usize, now: Instant, due: Instant) -> Self {
+        Self { claim, due, queued_at: now, node }
     }
 
-    /// Keeps the release queued for another TTL from `now`, but not beyond `max_expires`.
+    /// Returns whether the release can be dropped, because the keys were never written or must have expired.
     ///
-    /// The reaper calls this after a failed retry if the write is also unanswered. A paused server may
-    /// execute that write when it resumes, and the keys' TTL only starts then.
-    pub(crate) fn extend_expiry(&mut self, now: Instant) {
-        self.expires = (now + self.claim.ledger.ttl().get()).min(self.max_expires);
+    /// A release is kept for [`MAX_TTLS`] TTLs while its write is unanswered. A paused server may execute
+    /// that write when it resumes, and the keys' TTL only starts then. This method reads the ledger each
+    /// time, because the write can finish after the release was queued.
+    fn is_obsolete(&self, now: Instant) -> bool {
+        let ledger = &self.claim.ledger;
+        let ttls = if ledger.is_write_uncertain(self.node) { MAX_TTLS } else { 1 };
+        !ledger.may_be_written(self.node) || now - self.queued_at >= ledger.ttl().get() * ttls
     }
 }
 
@@ -122,13 +122,13 @@ impl Queue {
         Some(self.reapers_started)
     }
 
-    /// Drops expired releases from the front of the queue, and returns the next release to retry.
+    /// Drops obsolete releases from the front of the queue, and returns the next release to retry.
     ///
     /// Returns `None` if the reaper should exit, because the queue is empty or another reaper has replaced
     /// it.
     pub(crate) fn next_release(&mut self, reaper_id: u64, now: Instant) -> Option<PendingRelease> {
         self.reaper.as_ref().filter(|current| current.id == reaper_id)?;
-        while self.releases.front().is_some_and(|pending| pending.expires <= now) {
+        while self.releases.front().is_some_and(|pending| pending.is_obsolete(now)) {
             self.remove(0);
         }
         let first = self.releases.front().cloned();
@@ -204,7 +204,11 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::drift::{Drift, Ttl};
+    use crate::{
+        backend::BackendError,
+        error::reply::NodeOutcome,
+        rules::drift::{Drift, Ttl},
+    };
 
     /// Returns an endless series of releases with a TTL of 60 s, for the keys "0", "1", "2" and so on.
     #[allow(clippy::disallowed_methods)]
@@ -213,8 +217,9 @@ mod tests {
         (0..).filter_map(move |number| {
             let ttl = Ttl::new(60 * second, Drift::new(0.01).ok()?).ok()?;
             let name = format!("{number}");
-            let claim = Arc::new(Claim::new(name.as_str().into(), "0".repeat(40).parse().ok()?, ttl, 1));
-            Some(PendingRelease::new(claim, now, now))
+            let claim =
+                Arc::new(Claim::handed_over(name.as_str().into(), "0".repeat(40).parse().ok()?, ttl, 1));
+            Some(PendingRelease::new(claim, 0, now, now))
         })
     }
 
@@ -259,15 +264,20 @@ mod tests {
     }
 
     #[test]
-    fn pending_release_is_kept_for_at_most_ten_ttls() {
-        let (mut queue, mut pending) = (Queue::default(), pending_releases().next().unwrap());
-        let (start, ttl) = (pending.due, pending.claim.ledger.ttl().get());
-        for (after, kept) in [(0, 1), (1, 2), (5, 6), (9, 10), (10, 10)] {
-            pending.extend_expiry(start + after * ttl);
-            assert_eq!(pending.expires, start + kept * ttl, "{after}");
+    fn pending_release_is_kept_for_as_long_as_its_write_requires() {
+        let timed_out = BackendError::timed_out(Duration::ZERO);
+        for (write, ttls) in [
+            (NodeOutcome::Failed(timed_out.clone().unsent()), 0),
+            (NodeOutcome::Granted, 1),
+            (NodeOutcome::Failed(timed_out), 10),
+        ] {
+            let pending = pending_releases().next().unwrap();
+            let ledger = &pending.claim.ledger;
+            ledger.begin_write(0);
+            let _ = ledger.finish_write(0, &write);
+            let kept = (0..20).find(|ttls| pending.is_obsolete(pending.due + ledger.ttl().get() * *ttls));
+            assert_eq!(kept, Some(ttls), "{write:?}");
         }
-        assert_eq!(queue.add(pending, start), Some(1));
-        assert!(queue.next_release(1, start + 10 * ttl).is_none());
     }
 
     #[test]

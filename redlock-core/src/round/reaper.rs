@@ -24,7 +24,7 @@ pub(crate) fn schedule_release(node: &Arc<Node>, claim: &Arc<Claim>) {
     let settings = &node.settings;
     let now = settings.now();
     let due = now + settings.timeout(claim.ledger.ttl()).min(MAX_BACKOFF);
-    let pending = PendingRelease::new(claim.clone(), now, due);
+    let pending = PendingRelease::new(claim.clone(), node.position, now, due);
     let is_stored = claim.ledger.is_written(node.position);
     let add = |queue: &mut Queue| {
         if is_stored {
@@ -52,7 +52,7 @@ impl Reaper {
         let mut backoff = Duration::ZERO;
         loop {
             let now = settings.now();
-            let Some(mut pending) = with_queue(node, |queue| queue.next_release(self.id, now)) else {
+            let Some(pending) = with_queue(node, |queue| queue.next_release(self.id, now)) else {
                 break;
             };
             let until_due = pending.due.saturating_duration_since(now);
@@ -72,9 +72,6 @@ impl Reaper {
                             (backoff * 2).clamp(timeout.min(MAX_BACKOFF), MAX_BACKOFF)
                         }
                     };
-                    if pending.claim.ledger.is_write_uncertain(node.position) {
-                        pending.extend_expiry(settings.now());
-                    }
                     with_queue(node, |queue| queue.postpone(pending));
                     settings.runtime.sleep(backoff).await;
                 }

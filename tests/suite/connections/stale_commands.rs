@@ -2,11 +2,15 @@
 //! stale acquire request would create a key that blocks other clients until it expires. The tests kill the
 //! server or disrupt a proxy in front of it, and then count the keys and the commands that were sent.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 use redlock_core::{
-    AcquireReply, BackendErrorKind, Error, LockBackend, Release, ReleaseReply, Resources, UnlockOutcome,
+    AcquireReply, BackendErrorKind, Error, LockBackend, Redlock, Release, ReleaseReply, Resources,
+    TokioRuntime, UnlockOutcome,
 };
 use redlock_tests::{
     harness::adapter::Adapter::{self, Fred, RedisRs},
@@ -16,8 +20,11 @@ use redlock_tests::{
 };
 use rstest::rstest;
 
-use crate::connections::requests::{
-    MAX_DELAY, SHORT, SOON, TTL, acquire, assert_acquire_fails, assert_locking_works, proxy_to, token,
+use crate::connections::{
+    requests::{
+        MAX_DELAY, SHORT, SOON, TTL, acquire, assert_acquire_fails, assert_locking_works, proxy_to, token,
+    },
+    unresponsive::silent_listener,
 };
 
 /// Returns the number of keys on the server, after waiting for any stale commands to arrive.
@@ -126,4 +133,38 @@ async fn stalled_connection_times_out_and_leaves_no_stale_keys(#[values(RedisRs,
     let gone = || server.calls("set") >= 6 && server.command::<usize>(&["DBSIZE"]) == 0;
     assert!(eventually(SOON, gone).await, "{} keys", server.command::<usize>(&["DBSIZE"]));
     assert_locking_works(&redlock, std::slice::from_ref(&server)).await;
+}
+
+/// A pending release would keep the backend alive, and make it reconnect until the release expires.
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropped_manager_frees_a_backend_that_never_connected(#[values(RedisRs, Fred)] adapter: Adapter) {
+    let node = adapter.open(&format!("redis://{}", silent_listener()));
+    let redlock = Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(SHORT);
+    let mut call = redlock.build().unwrap().lock("a", TTL).into_future();
+    // Cancelling the call starts the release while the acquire request still waits for a connection.
+    assert!(poll_once(&mut call).await.is_pending());
+    drop(call);
+    assert!(eventually(SOON, || Arc::strong_count(&node) == 1).await);
+}
+
+/// The second runtime has no connection, which must not be taken to mean that the request was never sent.
+#[rstest]
+fn request_that_times_out_on_another_runtime_is_still_released(#[values(RedisRs, Fred)] adapter: Adapter) {
+    let server = Server::start();
+    let proxy = proxy_to(&server);
+    let [first, second] = [(); 2].map(|()| tokio::runtime::Runtime::new().unwrap());
+    let mut call = None;
+    first.block_on(async {
+        let redlock = adapter.manager_of([proxy.url()]).build().unwrap();
+        redlock.lock("warm", TTL).acquire_timeout(SOON).await.unwrap().forget();
+        proxy.drop_replies("PX", 1, AfterDrop::Keep);
+        assert!(
+            poll_once(call.insert(redlock.lock("a", TTL).max_attempts(1).into_future())).await.is_pending()
+        );
+    });
+    second.block_on(async {
+        call.unwrap().await.unwrap_err();
+        assert!(eventually(SOON, || proxy.dropped_replies() == 1 && server.get("a").is_none()).await);
+    });
 }

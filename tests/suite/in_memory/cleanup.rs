@@ -141,12 +141,16 @@ fn key_written_late_by_a_resumed_server_is_removed() {
                 harness.with_request_delay(node, delay)
             });
             harness.nodes.iter().for_each(MemoryBackend::stop);
-            redlock.try_lock("x", s(4)).await.unwrap_err();
+            // There are more releases than the client can retry within one TTL.
+            let names: Vec<_> = (0..20).map(|number| number.to_string()).collect();
+            for name in &names {
+                redlock.try_lock(name.as_str(), s(4)).await.unwrap_err();
+            }
             harness.runtime.sleep(end - harness.now()).await;
             harness.nodes.iter().for_each(MemoryBackend::resume);
-            assert!(harness.nodes[0].get("x").is_some(), "the resumed node must run the buffered acquire");
+            assert!(harness.nodes[0].get("0").is_some(), "the resumed node must run the buffered acquire");
             harness.sleep(1_500).await;
-            harness.assert_free("x");
+            names.iter().for_each(|name| harness.assert_free(name));
             harness.sleep(10_000).await;
             harness.assert_idle();
         });

@@ -304,7 +304,8 @@ fn subscriber_can_call_the_library_without_deadlocking() {
             harness.nodes[1..].iter().for_each(|node| node.shut_down());
             assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld, "the lock should have expired");
             assert!(redlock.try_lock("x", s(10)).await.is_err());
-            harness.sleep(30_000).await;
+            // The releases of the failed attempt are retried for ten TTLs.
+            harness.sleep(130_000).await;
         });
     });
     assert!(reentrant.1.load(Ordering::Relaxed) > 100);
