@@ -58,7 +58,8 @@ pub enum Error {
     ///
     /// Rarely, the servers are healthy, but every attempt of the call ended in a split vote: competing
     /// clients each locked some of the servers, and none of them reached a quorum. The error message then
-    /// says that the vote was split.
+    /// says that the vote was split. A call also returns this error, and says why, if your task keeps polling
+    /// the call too late to use the servers' replies.
     #[error(
         "could not get a quorum of servers for {}{} ({_0})",
         .0.resources,
@@ -203,6 +204,7 @@ pub struct RoundReport {
     pub holder: Option<Holder>,
     pub(crate) refusal: Refusal,
     loss_cause: Option<LossCause>,
+    was_polled_late: bool,
 }
 
 /// What a call found out about why the nodes refused it the lock, in addition to their replies. These details
@@ -277,6 +279,9 @@ impl fmt::Display for RoundReport {
             1 => f.write_str("1 attempt")?,
             attempts => write!(f, "{attempts} attempts")?,
         }
+        if self.was_polled_late {
+            f.write_str("; the call was polled too late, because its task was busy or blocked")?;
+        }
         for reply in &self.replies {
             write!(f, "; {reply}")?;
         }
@@ -296,6 +301,9 @@ pub(crate) struct FailedRound {
     pub(crate) is_certain: bool,
     /// Whether the caller stopped polling the round's future until the round's time had run out.
     pub(crate) was_abandoned: bool,
+    /// Whether the round failed because its call was polled too late. This is the case if the round was
+    /// abandoned, if its grants expired before they were read, or if the keys of such a round blocked it.
+    pub(crate) was_polled_late: bool,
     /// How long the slowest grant or refusal took. It is recorded only for attempts to acquire a lock.
     pub(crate) round_trip: Duration,
     /// The number of attempts to report in the error, which is zero if no request was sent.
@@ -311,6 +319,7 @@ impl FailedRound {
             no_quorum_holds: true,
             is_certain: true,
             was_abandoned: false,
+            was_polled_late: false,
             round_trip: Duration::ZERO,
             attempts: 0,
             replies: Vec::new(),
@@ -350,6 +359,7 @@ impl FailedRound {
             holder: None,
             refusal: Refusal::default(),
             loss_cause: None,
+            was_polled_late: self.was_polled_late,
         })
     }
 

@@ -38,14 +38,27 @@ pub(crate) struct Settings {
     /// A counter of background work. Each request or release that runs in the background holds a clone, so
     /// the reference count tells `Redlock::idle` whether any of them is unfinished.
     pub(crate) background: Arc<()>,
+    /// A counter of the rounds whose replies a caller is waiting for. Each such round holds a clone.
+    pub(crate) awaited_rounds: Arc<()>,
 }
 
 impl Settings {
     /// Returns the default settings for the given runtime and drift allowance.
     pub(crate) fn new(runtime: Arc<dyn Runtime>, drift: Drift) -> Self {
         let (admission, fencing, retry) = (Admission::default(), Fencing::default(), RetryPolicy::default());
-        let (node_timeout, key_prefix, background) = (None, None, Arc::default());
-        Self { runtime, drift, node_timeout, admission, fencing, retry, key_prefix, background }
+        let (node_timeout, key_prefix) = (None, None);
+        let (background, awaited_rounds) = (Arc::default(), Arc::default());
+        Self {
+            runtime,
+            drift,
+            node_timeout,
+            admission,
+            fencing,
+            retry,
+            key_prefix,
+            background,
+            awaited_rounds,
+        }
     }
 
     pub(crate) fn now(&self) -> Instant {

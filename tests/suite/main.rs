@@ -128,6 +128,7 @@ mod in_memory {
     mod readers_and_writers;
     mod releasing;
     pub(crate) mod restart_guard;
+    mod scale;
     mod sharing;
     mod split_votes;
     mod turns;

@@ -34,12 +34,16 @@ impl AcquireRound {
         // grant.
         let counters: Vec<_> = self.votes.replies().iter().filter_map(|reply| reply.fence).collect();
         let mut next = after_grants(&counters, self.nodes.fence_quorum());
+        // A raise is repeated when it finds a higher counter on another node. One raise for each node is
+        // therefore enough, unless another program is changing the counters.
+        let mut raises_left = self.nodes.len();
         self.fence = loop {
             let to = match next {
                 Some(AfterGrants::Done(fence)) => break Fence::Agreed(fence),
-                Some(AfterGrants::Raise(to)) => to,
-                None => break Fence::Failed,
+                Some(AfterGrants::Raise(to)) if raises_left > 0 => to,
+                Some(AfterGrants::Raise(_)) | None => break Fence::Failed,
             };
+            raises_left -= 1;
             let timeout = self.bounds.timeout.min(end.saturating_duration_since(self.nodes.now()));
             // Replacing `fan_out` moves the unanswered acquire requests to the background. Each node receives
             // the raise after its acquire request.

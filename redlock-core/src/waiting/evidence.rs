@@ -36,8 +36,8 @@ pub(super) enum Sign {
     Split,
     /// Too few nodes could vote.
     Unavailable,
-    /// Nothing, because the attempt ended at the call's deadline or was abandoned. The nodes may merely be
-    /// slow.
+    /// Nothing, because the attempt ended at the call's deadline or was polled too late. The nodes may
+    /// merely be slow.
     CutShort,
 }
 

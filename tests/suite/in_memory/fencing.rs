@@ -446,3 +446,21 @@ fn with_a_slow_node(harness: &Harness) -> Redlock {
 pub(crate) async fn sleep_until_raise_is_in_flight(harness: &Harness) {
     harness.runtime.sleep(Duration::from_micros(1_500)).await;
 }
+
+/// Another program keeps increasing the counters, so that every raise finds them higher than it expects.
+#[test]
+fn attempt_stops_raising_counters_that_keep_growing() {
+    with_next_counters(&[AHEAD + 1, AHEAD + 2, AHEAD + 3]).test(async |harness| {
+        let (nodes, runtime) = (harness.nodes.clone(), harness.runtime.clone());
+        nodes.iter().for_each(|node| node.delay_replies(ms(10)));
+        harness.runtime.spawn(Box::pin(async move {
+            for step in 1.. {
+                runtime.sleep(ms(3)).await;
+                nodes.iter().for_each(|node| node.set_counter("x", non_zero(AHEAD + 10 * step)));
+            }
+        }));
+        let (result, took) = harness.timed(fenced(harness).try_lock("x", s(10))).await;
+        assert!(matches!(result, Err(Error::NoQuorum(_))) && took <= ms(50), "{result:?} after {took:?}");
+        harness.assert_free("x");
+    });
+}

@@ -2,14 +2,18 @@
 //!
 //! This happens, for example, in a `select!` while another branch runs for a long time. The attempt's keys
 //! would then block all other clients until their TTL expires. To detect such an attempt, the round's timer
-//! does not wake the caller directly. It wakes [`Shared`], which wakes the caller and checks shortly
-//! afterwards whether the caller has polled. If the caller has not, the attempt is abandoned and its keys are
-//! released.
+//! does not wake the caller directly. It wakes [`Shared`], which wakes the caller and gives it a grace period
+//! to poll. If the caller does not poll in that time, the attempt is abandoned and its keys are released.
+//!
+//! The grace period grows with the number of rounds that callers are awaiting. A task that awaits thousands
+//! of calls is late because it polls the other calls first, and repeating its attempts would only give it
+//! more work.
 
 use std::{
     mem,
     sync::Arc,
     task::{Context, Wake, Waker},
+    time::Duration,
 };
 
 use super::{FanOut, Shared};
@@ -24,13 +28,8 @@ pub(super) struct Caller {
     waker: Option<Waker>,
     /// Whether the task was woken at the timeout and has not polled the round since.
     is_overdue: bool,
-}
-
-impl Caller {
-    /// Records that the task has polled the round, so that the round is not abandoned.
-    pub(super) fn mark_polled(&mut self) {
-        self.is_overdue = false;
-    }
+    /// A clone of `Settings::awaited_rounds`, which counts this round until the task leaves or abandons it.
+    awaited: Option<Arc<()>>,
 }
 
 impl Shared {
@@ -40,10 +39,14 @@ impl Shared {
     /// all other rounds, the timer wakes the polling task directly.
     pub(super) fn timeout_waker(self: &Arc<Self>, cx: &Context<'_>) -> Waker {
         let mut state = self.state();
-        state.caller.mark_polled();
+        state.caller.is_overdue = false;
+        if state.background.is_some() {
+            return cx.waker().clone();
+        }
+        state.caller.awaited.get_or_insert_with(|| self.settings.awaited_rounds.clone());
         let is_attempt =
             matches!(self.request.action, Action::Acquire(..) | Action::Raise(_) | Action::Replace(..));
-        if !is_attempt || state.background.is_some() {
+        if !is_attempt {
             return cx.waker().clone();
         }
         match &mut state.caller.waker {
@@ -53,8 +56,8 @@ impl Shared {
         Waker::from(self.clone())
     }
 
-    /// Stops watching the caller when the round moves to the background. Keeping the caller's waker would
-    /// keep the memory of its task alive.
+    /// Stops watching the caller when the round ends or moves to the background. Keeping the caller's waker
+    /// would keep the memory of its task alive.
     pub(super) fn forget_caller(&self) {
         let caller = mem::take(&mut self.state().caller);
         // Dropping a waker runs code outside this library, so it happens after the mutex has been released.
@@ -63,11 +66,28 @@ impl Shared {
 
     /// Gives the woken caller time to poll, and releases the attempt's keys if it does not.
     async fn abandon_unless_polled(self: Arc<Self>) {
-        self.settings.runtime.sleep(MIN_TIMEOUT).await;
-        if self.state().caller.is_overdue && self.request.claim.ledger.abandon() {
+        let (mut waited, mut grace) = (Duration::ZERO, self.grace_period());
+        while waited < grace {
+            // Sleep in doubling steps, so that this task ends soon after the caller has polled.
+            let step = waited.max(MIN_TIMEOUT).min(grace - waited);
+            self.settings.runtime.sleep(step).await;
+            if !self.state().caller.is_overdue {
+                return;
+            }
+            // The caller may still be starting the rest of its calls.
+            (waited, grace) = (waited + step, grace.max(self.grace_period()));
+        }
+        self.state().caller.awaited = None;
+        if self.request.claim.ledger.abandon() {
             let request = Request { action: Action::Release, ..self.request.clone() };
             drop(FanOut::new(self.settings.clone(), self.nodes.clone(), None, request).run_on_drop());
         }
+    }
+
+    /// Returns how long the woken caller may take to poll, given the number of rounds that are awaited now.
+    fn grace_period(&self) -> Duration {
+        let rounds = u32::try_from(Arc::strong_count(&self.settings.awaited_rounds) - 1).unwrap_or(u32::MAX);
+        (GRACE_PER_ROUND * rounds).min(self.request.claim.ledger.ttl().get()).max(MIN_TIMEOUT)
     }
 }
 
@@ -85,3 +105,6 @@ impl Wake for Shared {
         self.settings.runtime.clone().spawn(Box::pin(self.abandon_unless_polled()));
     }
 }
+
+/// The grace period for each awaited round. Polling a call takes much less time, even in a debug build.
+const GRACE_PER_ROUND: Duration = Duration::from_millis(1);
