@@ -75,8 +75,8 @@ impl ClientConnection for CallerManaged {
                 Proof::Tag(tag)
             }
             None if command.name() == "SET" => {
-                // Every server that can release a lock without a script supports `IFEQ`. The command changes
-                // nothing, so it may safely arrive after the release.
+                // The server counts this command as a write, although the value and the expiry stay the same.
+                // Dragonfly lacks `IFEQ`, so it cannot confirm a grant without scripts.
                 let (key, token) = (packed.arguments[0].clone(), packed.arguments[1].clone());
                 let arguments =
                     vec![key, token.clone(), "IFEQ".into(), token, "GET".into(), "KEEPTTL".into()];
@@ -91,12 +91,18 @@ impl ClientConnection for CallerManaged {
         match proof {
             Proof::Tag(tag) => untag(self.send_unverified(packed, timeout).await?, &tag),
             Proof::Confirmation(confirmation) => {
-                let reply = self.send_unverified(packed, timeout).await?;
+                let token = confirmation.arguments[1].clone();
+                // Queue both commands at once, so that the lock's release cannot come between them.
+                let (reply, confirmed) = tokio::join!(
+                    biased;
+                    self.send_unverified(packed, timeout),
+                    self.send_unverified(confirmation, timeout),
+                );
+                let reply = reply?;
                 if !matches!(reply, Reply::Nil) {
                     return Ok(reply);
                 }
-                let token = confirmation.arguments[1].clone();
-                match self.send_unverified(confirmation, timeout).await {
+                match confirmed {
                     Ok(Reply::Text(value)) if token.as_bytes() == Some(&value) => Ok(reply),
                     Ok(Reply::Error(_)) | Err(_) => Err(BackendError::new(
                         BackendErrorKind::Indeterminate,

@@ -32,7 +32,9 @@ use tokio::{
     task::{AbortHandle, JoinError},
 };
 
-use crate::error::{classify, classify_connect_error, classify_setup, error_line, is_broken};
+use crate::error::{
+    classify, classify_connect_error, classify_setup, error_line, is_broken, reached_no_sentinel,
+};
 
 /// A shared handle to a connection that this crate has opened.
 #[derive(Clone)]
@@ -89,9 +91,14 @@ pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> 
     };
     let (start, step_timeout) = (Instant::now(), first_step_timeout(&config));
     let mut connected = connect_within(config.clone(), step_timeout, classify_error).await;
-    // If the attempt timed out, no server was fast enough. The network or DNS is probably slow, so try again
-    // with a longer timeout.
-    if connected.as_ref().is_err_and(|error| !is_rejection(error)) && start.elapsed() >= step_timeout {
+    // If the attempt timed out, the network or DNS is probably slow, so try again with a longer timeout. An
+    // error that a server has sent is reported instead, if it is permanent or requests still wait for it.
+    let is_final = |error: &BackendError| match error.kind() {
+        BackendErrorKind::Rejected => true,
+        BackendErrorKind::Transient => start.elapsed() < CORE_CONNECT_TIMEOUT,
+        _ => false,
+    };
+    if connected.as_ref().is_err_and(|error| !is_final(error)) && start.elapsed() >= step_timeout {
         connected = connect_within(config, SLOW_STEP_TIMEOUT, classify_error).await;
     }
     connected.map(|connected| Connection(Arc::new(connected)))
@@ -107,23 +114,27 @@ pub(crate) async fn connect_within(
     step_timeout: Duration,
     classify_error: fn(Error) -> BackendError,
 ) -> Result<Connected, BackendError> {
-    let (mut turn, mut rejection) = (1, None);
-    loop {
+    let orders =
+        if let ServerConfig::Sentinel { hosts, .. } = &config.server { hosts.len().max(1) } else { 1 };
+    let mut errors = Vec::new();
+    for _ in 0..orders {
         let error = match Connected::new(build_client(config.clone(), step_timeout)).await {
             Ok(connected) => return Ok(connected),
-            // A rejection, such as a wrong password, explains more than the error of a faulty Sentinel.
-            Err(error) => rejection.unwrap_or_else(|| classify_error(error)),
+            Err(error) => error,
         };
+        // Another order cannot help if fred has already tried every Sentinel.
+        let has_tried_all = reached_no_sentinel(&error);
+        errors.push(classify_error(error));
         match &mut config.server {
-            ServerConfig::Sentinel { hosts, .. } if turn < hosts.len() => hosts.rotate_left(1),
-            _ => return Err(error),
+            ServerConfig::Sentinel { hosts, .. } if !has_tried_all && orders > 1 => hosts.rotate_left(1),
+            _ => break,
         }
-        (turn, rejection) = (turn + 1, Some(error).filter(is_rejection));
     }
-}
-
-fn is_rejection(error: &BackendError) -> bool {
-    error.kind() == BackendErrorKind::Rejected
+    // A wrong password explains more than an unknown service name, which explains more than a timeout.
+    let significance = |error: &BackendError| {
+        (error.kind() == BackendErrorKind::Rejected, error.kind() == BackendErrorKind::Transient)
+    };
+    Err(errors.into_iter().max_by_key(significance).expect("the loop runs at least once"))
 }
 
 impl Connected {
@@ -147,8 +158,12 @@ impl Connected {
         let (task, router) =
             task.zip(router).expect("the client connects only after its task has been started");
         let (alive, ended) = watch::channel(());
+        let inner = client.inner().clone();
         tokio::spawn(async move {
             drop(task.await);
+            // fred omits this step if its task is aborted. `quit` is not a substitute, because it has no
+            // effect while the credential provider is being called.
+            (*inner).abort_credential_refresh_task();
             drop(alive);
         });
         Ok(Self { client, router, ended })
@@ -173,6 +188,15 @@ impl Connected {
         .await
     }
 }
+
+/// Supplies a method that fred defines only with its `credential-provider` feature. The application chooses
+/// that feature, so this crate cannot test for it. If fred's method exists, it takes precedence.
+#[allow(dead_code, reason = "the trait is unused if the feature is enabled")]
+trait WithoutCredentialProvider {
+    fn abort_credential_refresh_task(&self) {}
+}
+
+impl<T> WithoutCredentialProvider for T {}
 
 /// Converts the failure of fred's task into an error. A panic counts as a configuration error, because fred
 /// panics if it cannot work at all, for example on a runtime without I/O.

@@ -59,7 +59,7 @@ pub(crate) fn classify(error: Error) -> BackendError {
             "no Sentinel reported a usable primary (check the Sentinels and `sentinelServiceName`)",
         ),
         // fred discards the reason why it could not use a Sentinel.
-        ErrorKind::Sentinel if error.details().starts_with("Failed to connect to all") => (
+        _ if reached_no_sentinel(&error) => (
             BackendErrorKind::Indeterminate,
             "cannot connect or log in to any Sentinel (check the addresses and the Sentinels' password)",
         ),
@@ -67,6 +67,11 @@ pub(crate) fn classify(error: Error) -> BackendError {
         _ => (BackendErrorKind::Indeterminate, "connection failed"),
     };
     BackendError::new(kind, message).with_source(readable(error))
+}
+
+/// Returns whether fred has tried every Sentinel, and could not connect or log in to any of them.
+pub(crate) fn reached_no_sentinel(error: &Error) -> bool {
+    *error.kind() == ErrorKind::Sentinel && error.details().starts_with("Failed to connect to all")
 }
 
 /// Replaces the details of an I/O error, which fred stores as `Debug` text, with the error's usual message.

@@ -4,6 +4,7 @@
 use std::{
     slice,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use redlock_core::{AcquireReply, BackendErrorKind, LockBackend, async_trait};
@@ -19,6 +20,8 @@ use redlock_tests::{
     harness::server::{Server, eventually},
     harness::sim_runtime::poll_once,
 };
+use rstest::rstest;
+use tokio::sync::Notify;
 
 use crate::connections::requests::{SOON, TTL, acquire, assert_locking_works, manager_of};
 
@@ -66,6 +69,43 @@ async fn credential_provider_is_called_for_each_new_connection() {
     assert!(still_old.to_string().contains("WRONGPASS"), "{still_old}");
     "new".clone_into(&mut passwords.0.lock().unwrap());
     assert_locking_works(&redlock, slice::from_ref(&server)).await;
+}
+
+/// A credential provider that fred refreshes periodically, and that takes `delay` for each refresh.
+#[derive(Debug)]
+struct Refreshed {
+    delay: Duration,
+    refreshing: Notify,
+}
+
+#[async_trait]
+impl CredentialProvider for Refreshed {
+    async fn fetch(&self, server: Option<&Address>) -> FredResult<(Option<String>, Option<String>)> {
+        if server.is_none() {
+            self.refreshing.notify_one();
+            tokio::time::sleep(self.delay).await;
+        }
+        Ok((None, None))
+    }
+
+    fn refresh_interval(&self) -> Option<Duration> {
+        Some(Duration::from_millis(100))
+    }
+}
+
+#[rstest]
+#[case::quick_provider(Duration::ZERO)]
+#[case::during_a_refresh(TTL)]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropped_node_stops_refreshing_its_credentials(#[case] delay: Duration) {
+    let (server, provider) = (Server::start(), Arc::new(Refreshed { delay, refreshing: Notify::new() }));
+    let mut config = Config::from_url(&server.url()).unwrap();
+    config.credential_provider = Some(provider.clone());
+    let node = FredBackend::from_client(&Client::new(config, None, None, None));
+    assert_eq!(acquire(&node, "a", SOON).await.unwrap(), AcquireReply::Granted);
+    tokio::time::timeout(SOON, provider.refreshing.notified()).await.unwrap();
+    drop(node);
+    assert!(eventually(SOON, || Arc::strong_count(&provider) == 1).await, "a task still uses the provider");
 }
 
 #[test]

@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redlock_core::{Acquire, AcquireReply, Error, LockBackend as _, Redlock, Resources, TokioRuntime};
+use redlock_core::{
+    Acquire, AcquireReply, Error, LockBackend as _, Redlock, Release, Resources, TokioRuntime,
+};
 use redlock_fred::{
     FredBackend,
     fred::prelude::{Client, ClientLike as _, Config, KeysInterface as _},
@@ -30,6 +32,7 @@ async fn start() -> (Server, Client) {
 #[tokio::test]
 async fn discarded_reply_of_the_application_does_not_grant_a_held_lock(
     #[values(true, false)] has_scripts: bool,
+    #[values(1, 2)] discarded: usize,
 ) {
     let (server, client) = start().await;
     let node = FredBackend::over(client.clone());
@@ -49,11 +52,37 @@ async fn discarded_reply_of_the_application_does_not_grant_a_held_lock(
     let tokens = ["1", "2", "3", "4"].map(|digit| digit.repeat(40).parse().unwrap());
     let requests =
         names.iter().zip(&tokens).map(|(name, token)| node.acquire(Acquire::new(name, token, TTL, s(2))));
-    let (_, replies) = tokio::join!(biased; client.mget::<(), _>(vec!["kind", "a", "b"]), join_all(requests));
+    let reads = join_all((0..discarded).map(|_| client.mget::<(), _>(vec!["kind", "a", "b"])));
+    let (_, replies) = tokio::join!(biased; reads, join_all(requests));
 
     assert!(!matches!(replies[1], Ok(AcquireReply::Granted)), "two holders");
-    let error = replies[1].as_ref().unwrap_err();
-    assert!(error.message().contains("another command") || !has_scripts, "{error}");
+    if has_scripts {
+        let error = replies[1].as_ref().unwrap_err();
+        assert!(error.message().contains("another command"), "{error}");
+    }
+}
+
+/// The lock manager does not wait for the slowest node, so its release can directly follow its acquire.
+#[tokio::test]
+async fn grant_is_confirmed_although_its_release_follows_at_once() {
+    let (server, client) = start().await;
+    if server.native_release_command().is_some() {
+        server.command::<()>(&["ACL", "SETUSER", "default", "-@scripting"]);
+    }
+    let node = FredBackend::over(client);
+    let builder = Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(s(10));
+    builder.build().unwrap().lock("warm", TTL).await.unwrap().unlock().await.unwrap();
+    let name = Resources::from("x");
+    for number in 0..2_000 {
+        let token = format!("{number:040}").parse().unwrap();
+        let (acquired, _) = tokio::join!(
+            biased;
+            node.acquire(Acquire::new(&name, &token, TTL, s(10))),
+            node.release(Release::new(&name, &token, s(10))),
+        );
+        assert_eq!(acquired.unwrap(), AcquireReply::Granted);
+    }
+    assert_eq!(server.get("x"), None);
 }
 
 /// A holder can release its lock between a `SET` and the command that confirms the grant.

@@ -1,7 +1,7 @@
 //! Tests the fred backend with Sentinels that are faulty or that refuse its login. `sentinel.rs` has the
 //! tests for redis-rs.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use redlock_core::Error;
 use redlock_tests::harness::{
@@ -10,6 +10,8 @@ use redlock_tests::harness::{
     server::{Server, eventually},
 };
 use rstest::rstest;
+
+use crate::connections::requests::proxy_to;
 
 const TTL: Duration = Duration::from_secs(600);
 
@@ -25,10 +27,13 @@ fn start_sentinel(primary: &Server, more_config: &str) -> Server {
 #[case::dead(|sentinel: &mut Server| sentinel.kill())]
 #[case::forgetful(|sentinel: &mut Server| sentinel.command(&["SENTINEL", "REMOVE", MASTER]))]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn faulty_first_sentinel_stops_neither_locks_nor_notifications(#[case] fault: fn(&mut Server)) {
+async fn faulty_sentinel_stops_neither_locks_nor_notifications(
+    #[case] fault: fn(&mut Server),
+    #[values(0, 1, 2)] faulty: usize,
+) {
     let primary = Server::start();
-    let mut sentinels = [(); 2].map(|()| start_sentinel(&primary, ""));
-    fault(&mut sentinels[0]);
+    let mut sentinels = [(); 3].map(|()| start_sentinel(&primary, ""));
+    fault(&mut sentinels[faulty]);
     let [holder, waiter] = [(); 2].map(|()| redlock_fred::open([fred_url(&sentinels)]).unwrap());
     let lock = holder.lock("a", TTL).acquire_timeout(s(30)).await.unwrap();
     drop(waiter.lock("b", TTL).acquire_timeout(s(30)).await.unwrap());
@@ -71,4 +76,33 @@ async fn wrong_password_of_the_primary_is_rejected_despite_a_faulty_sentinel(#[v
     let builder = redlock_fred::builder([fred_url(&sentinels).replace("://", "://:wrong@")]).unwrap();
     let error = builder.node_timeout(s(10)).build().unwrap().lock("a", TTL).await.unwrap_err();
     assert!(matches!(error, Error::Rejected(_)) && error.to_string().contains("WRONGPASS"), "{error}");
+}
+
+/// fred treats a slow login like a slow DNS lookup: it gives up on that Sentinel, and tries the next one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lock_is_acquired_although_every_sentinel_is_slow_to_connect() {
+    let primary = Server::start();
+    let sentinel = start_sentinel(&primary, "");
+    let proxies = [(); 3].map(|()| proxy_to(&sentinel));
+    proxies.iter().for_each(|proxy| proxy.delay_logins(s(4)));
+    let [a, b, c] = proxies.each_ref().map(|proxy| format!("127.0.0.1:{}", proxy.port()));
+    let login = "sentinelUsername=default&sentinelPassword=any";
+    let url = format!("redis-sentinel://{a}?sentinelServiceName={MASTER}&node={b}&node={c}&{login}");
+    drop(redlock_fred::open([url]).unwrap().lock("a", TTL).acquire_timeout(s(40)).await.unwrap());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mistyped_service_name_is_reported_despite_a_hung_sentinel(#[values(0, 1, 2)] hung: usize) {
+    let primary = Server::start();
+    let sentinels = [(); 3].map(|()| start_sentinel(&primary, ""));
+    sentinels[hung].pause();
+    let redlock = redlock_fred::open([fred_url(&sentinels).replace(MASTER, "typo")]).unwrap();
+    // On a busy machine, a connection attempt can time out before it has asked every Sentinel.
+    let start = Instant::now();
+    while let error = redlock.try_lock("a", TTL).await.unwrap_err()
+        && !error.to_string().contains("sentinelServiceName")
+    {
+        assert!(start.elapsed() < s(30), "{error}");
+    }
 }
