@@ -13,6 +13,9 @@
 //! condition is false. To extend, they use `PEXPIRE` with the key's remaining TTL, because a server that is
 //! out of memory still allows that command.
 //!
+//! In a migrating Cluster slot, a script aborts if it uses a key that no longer exists. A script must
+//! therefore not remove the last live reader from a set and then use that set.
+//!
 //! # Numbers
 //!
 //! Redis and Valkey run Lua 5.1, whereas Dragonfly and Garnet run Lua 5.4. Servers also differ in how they
@@ -448,7 +451,7 @@ return 1",
 /// The module documentation describes the stored values and the common Lua variables. In addition,
 /// `to_extend` holds each resource's state and the reader's new expiry time.
 pub(super) const EXTEND_SHARED: Script = Script {
-    hash: "7fc02b444c9b4c878d451edd9e07b757ae8aeac6",
+    hash: "ac84eaad15c06b66481a2e14e55152ad919c76a8",
     text: "\
 local function digits(number) return string.format('%.0f', number) end
 local n, token, old_token, to_extend = #KEYS / 2, ARGV[1], ARGV[3], {}
@@ -470,8 +473,8 @@ for i, found in ipairs(to_extend) do
   redis.call('PEXPIRE', key, digits(last - now))
   if alone ~= '' then redis.call('SET', key, '(shared)' .. digits(ends) .. ',' .. token, 'PX', digits(ends - now))
   else
-    if old_token then redis.call('ZREM', readers, old_token) end
     redis.call('ZADD', readers, digits(ends), token)
+    if old_token and old_token ~= token then redis.call('ZREM', readers, old_token) end
     if ends > last then
       redis.call('SET', key, '(shared)' .. digits(ends), 'PX', digits(ends - now))
       redis.call('PEXPIRE', readers, digits(ends - now))
@@ -529,7 +532,7 @@ return reply",
 /// same effect as the general code below it. The module documentation describes the stored values and the
 /// other Lua variables.
 pub(super) const RELEASE_SHARED: Script = Script {
-    hash: "20337de94cb8a0554fc6eded132a2772af132de1",
+    hash: "3d97cf2f1bd5144da4c968ab8ebeb8122e8da01b",
     text: "\
 if #KEYS == 2 and string.match(tostring(redis.pcall('GET', KEYS[1])), '^%(shared%)%d+,(.*)') == ARGV[1] then
   return redis.call('DEL', KEYS[1])
@@ -546,11 +549,12 @@ for i = 1, n do
   else
     local now = last - redis.call('PTTL', key)
     if now >= tonumber(ends) then reply = 0 end
-    redis.call('ZREM', readers, token)
-    if tonumber(ends) == tonumber(last) then
-      local new_last = tonumber(redis.call('ZREVRANGE', readers, '0', '0', 'WITHSCORES')[2] or 0)
+    if tonumber(ends) ~= tonumber(last) then redis.call('ZREM', readers, token)
+    else
+      local new_last = tonumber(redis.call('ZREVRANGE', readers, '1', '1', 'WITHSCORES')[2] or 0)
       if now >= new_last then redis.call('DEL', key, readers)
       else
+        redis.call('ZREM', readers, token)
         redis.call('SET', key, '(shared)' .. digits(new_last), 'PX', digits(new_last - now))
         redis.call('PEXPIRE', readers, digits(new_last - now))
       end

@@ -67,3 +67,24 @@ async fn attempt_in_a_migrating_slot_costs_two_requests(
     assert!(errors.contains("errorstat_ASK:count=2\r"), "{errors}");
     assert_eq!(to.calls("asking"), 0);
 }
+
+/// In a migrating slot, a script fails if it uses a key that it has just removed, such as an emptied set.
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn last_reader_can_leave_a_migrating_slot(#[values(false, true)] is_transferred: bool) {
+    let cluster = Cluster::start(2, &[]);
+    let redlock = manager(Adapter::RedisRs, &cluster).await;
+    let first = redlock.lock("x", TTL).shared().await.unwrap();
+    let mut last = redlock.lock("x", TTL).shared().await.unwrap();
+    let owner = cluster.owner("x");
+    let (source, target) = (&cluster.servers[owner], &cluster.servers[1 - owner]);
+    let slot = source.command::<u16>(&["CLUSTER", "KEYSLOT", "x"]).to_string();
+    let target_id: String = target.command(&["CLUSTER", "MYID"]);
+    source.command::<()>(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &target_id]);
+    first.unlock().await.unwrap();
+    if is_transferred {
+        last = redlock.from_parts(&last.into_parts()).await.unwrap();
+    }
+    last.unlock().await.unwrap();
+    assert_eq!(source.command::<u64>(&["DBSIZE"]), 0);
+}

@@ -78,7 +78,7 @@ async fn readers_need_exactly_the_documented_permissions() {
             manager_with_permissions(adapter, &servers, &PERMISSIONS.replacen(missing, "", 1)).await;
             // Use a new name for each missing permission. A lock that could not be released stays on the
             // servers, and could make the next case fail for the wrong reason.
-            let shared = run_three_readers(&readers, &format!("locks:{missing}")).await;
+            let shared = run_three_readers(&readers, &format!("locks:{adapter:?}:{missing}")).await;
             assert!(shared.is_err(), "{adapter:?}: {missing} is not needed");
         }
     }
