@@ -262,8 +262,7 @@ impl Run {
     /// the process ID are added later.
     pub(crate) fn note(&self) -> Option<String> {
         let default = || format!("started {}", utc_timestamp());
-        (!self.no_note)
-            .then(|| self.note.as_deref().map_or_else(default, |note| passwords::hide(note).into_owned()))
+        (!self.no_note).then(|| self.note.as_deref().map_or_else(default, passwords::hide_in_note))
     }
 
     /// Returns the lock's TTL. The default is capped at `--at-least`, so that a lock with a short minimum

@@ -1,7 +1,7 @@
 //! Keeps the passwords on the command line out of everything that `redlock` prints.
 //!
 //! A URL can end up in any position of the command line, and many messages quote an argument or a lock name.
-//! Every message, report and note therefore passes through [`hide`], and none needs a check of its own.
+//! Every message and report therefore passes through [`hide`], and none needs a check of its own.
 
 use std::{borrow::Cow, env, sync::LazyLock};
 
@@ -14,6 +14,11 @@ pub(crate) fn hide(text: &str) -> Cow<'_, str> {
     static SECRETS: LazyLock<Vec<Secret>> =
         LazyLock::new(|| env::args_os().flat_map(|word| secrets_in(&word.to_string_lossy())).collect());
     if SECRETS.is_empty() { text.into() } else { replace(&SECRETS, text).into() }
+}
+
+/// Replaces the logins and passwords in a note. A note is prose, so a URL in it ends at the next space.
+pub(crate) fn hide_in_note(note: &str) -> String {
+    replace(&note.split_whitespace().flat_map(secrets_in).collect::<Vec<_>>(), note)
 }
 
 /// Applies [`hide`] to each string in `json`. Applying it to the serialized text could break the syntax.
@@ -30,7 +35,7 @@ pub(crate) fn hide_in_json(json: &mut Value) {
 /// message must not repeat a whole command line with such a word, because [`hide`] recognizes only the
 /// passwords that are in one piece.
 pub(crate) fn may_be_in(word: &str) -> bool {
-    word.contains('@') || !secrets_in(word).is_empty()
+    ["@", "pass=", "password="].iter().any(|sign| word.to_lowercase().contains(sign))
 }
 
 /// One way in which a message can spell a login or a password.
@@ -56,7 +61,7 @@ fn secrets_in(word: &str) -> Vec<Secret> {
         }
         for (start, _) in url.match_indices(['?', '&']) {
             let Some((key, rest)) = url[start..].split_once('=') else { continue };
-            if ["pass", "password"].iter().any(|name| key.to_lowercase().ends_with(name)) {
+            if PASSWORD_PARAMETERS.iter().any(|name| key[1..].eq_ignore_ascii_case(name)) {
                 let values = spellings(rest.split('&').next().unwrap_or_default());
                 secrets.extend(values.map(|value| Secret { label: format!("{key}="), value, min_len: 1 }));
             }
@@ -109,6 +114,9 @@ impl Secret {
         (len >= self.min_len).then_some(self.label.len() + len)
     }
 }
+
+/// The query parameters that contain a password in a Redis or PostgreSQL URL.
+const PASSWORD_PARAMETERS: [&str; 4] = ["pass", "password", "sentinelPassword", "sslpassword"];
 
 #[cfg(test)]
 mod tests {

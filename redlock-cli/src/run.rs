@@ -9,8 +9,8 @@ use std::{
 };
 
 use redlock_redis_rs::{
-    Error, Inspect, InvalidRequest, KeyState, Lock, LockBackend, LockRequest, Note, RedisBackend, Redlock,
-    Resources,
+    Error, Inspect, InvalidRequest, KeyState, Lock, LockBackend, LockRequest, NodeOutcome, Note,
+    RedisBackend, Redlock, Resources,
 };
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
@@ -32,8 +32,9 @@ use crate::{
 pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure> {
     check_permits(arguments)?;
     let nodes = nodes::open(&arguments.nodes, output)?;
-    let reporter = WaitReporter::for_run(arguments, &nodes)
-        .map(|reporter| tokio::spawn(reporter.report(arguments.quiet, output.clone())));
+    let reporter = arguments.waits().then(|| {
+        tokio::spawn(WaitReporter::new(arguments, nodes.clone()).report(arguments.quiet, output.clone()))
+    });
     let (redlock, monitor) = monitor::monitored(nodes.clone(), output, arguments.quiet, arguments.max_ttl)?;
     let mut wanted = FORWARDED.to_vec();
     if !arguments.foreground {
@@ -64,10 +65,7 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
             supervisor.run(lock, &mut signals).await
         }
         Err(NotAcquired::Failed(error @ Error::Contended(_))) => {
-            // A key without an expiry blocks every run, so `--quiet` must not hide it.
-            if !arguments.quiet || error.report().is_some_and(|report| report.non_expiring_key().is_some()) {
-                output.print(advice::for_lock_error(&error));
-            }
+            report_refusal(arguments, &nodes, &error, output).await;
             Ok(Exit::Code(arguments.conflict_exit_code))
         }
         Err(NotAcquired::Failed(error)) => Err(explain_lock_error(arguments, error)),
@@ -88,6 +86,23 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
             signals::terminate_with(signal)
         }
     })
+}
+
+/// Tells the user that the lock is held. A key without an expiry or an enclosing run blocks this run every
+/// time, so `--quiet` hides neither.
+async fn report_refusal(arguments: &Run, nodes: &[RedisBackend], error: &Error, output: &Output) {
+    let Some(report) = error.report() else { return };
+    if !arguments.quiet || report.non_expiring_key().is_some() {
+        output.print(advice::for_lock_error(error));
+    }
+    if !arguments.waits() {
+        // Skip the nodes that did not refuse, because they may hang or lack the holder's keys.
+        let has_refused = |node: &usize| {
+            report.replies.get(*node).is_none_or(|reply| matches!(reply.outcome, NodeOutcome::Refused))
+        };
+        let refusing = (0..nodes.len()).filter(has_refused).map(|node| nodes[node].clone());
+        WaitReporter::new(arguments, refusing.collect()).report_deadlock(output).await;
+    }
 }
 
 /// Rejects `--permits` with more than one lock name.
@@ -157,7 +172,7 @@ async fn acquire(request: LockRequest, waits: bool, signals: &mut Signals) -> Re
     }
 }
 
-/// Tells the user why a run is still waiting for its lock.
+/// Tells the user why a run has not acquired its lock.
 struct WaitReporter {
     nodes: Vec<RedisBackend>,
     wanted: Resources,
@@ -167,35 +182,34 @@ struct WaitReporter {
 }
 
 impl WaitReporter {
-    /// Creates the reporter, or returns `None` if the run does not wait for the lock.
-    fn for_run(arguments: &Run, nodes: &[RedisBackend]) -> Option<Self> {
-        arguments.waits().then(|| Self {
-            nodes: nodes.to_vec(),
-            wanted: arguments.locks().into(),
-            needs_only_one: arguments.needs_only_one_lock(),
-            shared: arguments.shared,
-        })
+    fn new(arguments: &Run, nodes: Vec<RedisBackend>) -> Self {
+        let (wanted, needs_only_one) = (arguments.locks().into(), arguments.needs_only_one_lock());
+        Self { nodes, wanted, needs_only_one, shared: arguments.shared }
     }
 
-    /// Warns at once about a deadlock if an enclosing `redlock run` holds the lock. Otherwise, sleeps for
-    /// `REPORT_HOLDER_AFTER` and prints who holds the lock. The caller aborts this task when the wait ends.
+    /// Warns about a deadlock, and returns `true`, if an enclosing `redlock run` holds the lock.
+    async fn report_deadlock(&self, output: &Output) -> bool {
+        let Some(enclosing) = EnclosingRuns::from_environment() else { return false };
+        let Some(states) = self.states().await else { return false };
+        let held = self.held(&states, |name, state| enclosing.holds(name, state, self.shared));
+        let is_deadlock = if self.needs_only_one { held.len() == states.len() } else { !held.is_empty() };
+        if is_deadlock {
+            let held = Resources::from(&held);
+            output.print(format!(
+                "deadlock: an enclosing `redlock run` already holds {held}; use another lock name"
+            ));
+        }
+        is_deadlock
+    }
+
+    /// Warns at once about a deadlock. If there is none, sleeps for `REPORT_HOLDER_AFTER` and prints who
+    /// holds the lock. The caller aborts this task when the wait ends.
     async fn report(self, quiet: bool, output: Output) {
-        let enclosing = EnclosingRuns::from_environment();
-        if let Some(states) = self.states(enclosing.is_some()).await {
-            let held = self.held(&states, |name, state| {
-                enclosing.as_ref().is_some_and(|enclosing| enclosing.holds(name, state, self.shared))
-            });
-            let is_deadlock = if self.needs_only_one { held.len() == states.len() } else { !held.is_empty() };
-            if is_deadlock {
-                let held = Resources::from(&held);
-                output.print(format!(
-                    "deadlock: an enclosing `redlock run` already holds {held}; use another lock name"
-                ));
-                return;
-            }
+        if self.report_deadlock(&output).await || quiet {
+            return;
         }
         sleep(REPORT_HOLDER_AFTER).await;
-        if let Some(states) = self.states(!quiet).await
+        if let Some(states) = self.states().await
             && let Some(KeyState::Held { holder, note, .. }) =
                 states.iter().find(|key| **key != KeyState::Free)
         {
@@ -206,9 +220,9 @@ impl WaitReporter {
     }
 
     /// Returns the state and the note of each wanted key, from the first node that replies. Returns `None` if
-    /// no node replies, or without sending a request if `enabled` is `false`.
-    async fn states(&self, enabled: bool) -> Option<Vec<KeyState>> {
-        for node in self.nodes.iter().filter(|_| enabled) {
+    /// no node replies.
+    async fn states(&self) -> Option<Vec<KeyState>> {
+        for node in &self.nodes {
             let request = Inspect::new(&self.wanted, INSPECT_TIMEOUT);
             let with_notes_result = node.inspect(request.with_notes()).await;
             // Retry without notes, because the Redis user may not be allowed to read them.

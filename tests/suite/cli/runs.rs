@@ -198,6 +198,25 @@ fn nested_run_that_needs_the_locks_of_the_outer_run_reports_a_deadlock() {
     assert!(process.err().starts_with("redlock: waiting: "), "{}", process.err());
 }
 
+#[test]
+fn quiet_nested_run_that_does_not_wait_reports_only_a_deadlock() {
+    let servers = Server::start_some(1);
+    servers[0].command::<()>(&["SET", "other", OTHER_TOKEN, "PX", "600000"]);
+    let deadlock = "redlock: deadlock: an enclosing `redlock run` already holds ";
+    for (outer, inner, is_deadlock) in [
+        ("a", "a", true),
+        ("--shared b", "b", true),
+        ("--permits 1 c", "--permits 1 c", true),
+        ("d", "other", false),
+    ] {
+        let options = "--no-wait --quiet --conflict-exit-code 0";
+        let wrapper = format!(r#""$@" run {outer} -- "$@" run {options} {inner} -- echo ran"#);
+        let ended = CommandLine::new(&servers, "").wrapped_in(&wrapper).finish();
+        assert_eq!((ended.code, ended.out.as_str()), (0, ""), "{}", ended.err);
+        assert_eq!(ended.err.contains(deadlock), is_deadlock, "{inner}: {}", ended.err);
+    }
+}
+
 /// Starts the nested runs in `line`, and asserts that the inner run reports exactly once that an enclosing
 /// run holds the locks `held`. The inner run must keep waiting until it receives SIGTERM.
 fn assert_reports_deadlock(line: CommandLine, held: &str) {

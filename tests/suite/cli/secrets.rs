@@ -240,12 +240,13 @@ fn lock_name_with_a_password_is_locked_but_not_printed() {
 #[test]
 fn password_in_a_note_does_not_reach_other_clients() {
     let servers = Server::start_some(1);
-    let line = CommandLine::new(&servers, &format!("run --note redis://:{PASSWORD}@a job"));
+    let note = format!("copy of redis://10.0.0.5 by root@db1 to redis://:{PASSWORD}@a");
+    let line = CommandLine::new(&servers, "run job --note").arguments([note]);
     let mut holder = line.script("echo $$ >up; exec sleep 100").start();
     holder.wait_for("up");
     let report = || CommandLine::new(&servers, "status job").finish().out;
     assert!(soon(|| report().contains("redis://")), "{}", report());
-    assert_hides(PASSWORD, &report());
+    assert!(report().contains("copy of redis://10.0.0.5 by root@db1 to redis://***@a"), "{}", report());
 }
 
 #[test]
@@ -263,8 +264,24 @@ fn mistakes_and_names_without_a_password_are_still_quoted() {
     let url = format!("redis://:{PASSWORD}@{}", servers[0].address());
     let ended = CommandLine::new(&servers, &format!("run --node {url} --tll 5s job -- true")).finish();
     assert!(ended.code == 64 && ended.err.contains("'--tll'"), "{}", ended.err);
-    for name in ["user@example.com", "job:42@eu", "ssh://git@host/a", "https://host:8080/users/@me"] {
+    for name in [
+        "user@example.com",
+        "job:42@eu",
+        "ssh://git@host/a",
+        "https://host:8080/users/@me",
+        "https://a?bypass=1",
+    ] {
         let ended = CommandLine::new(&servers, &format!("status {name}")).finish();
         assert!(ended.code == 0 && ended.out.contains(&format!("{name:?}: free")), "{}", ended.out);
+    }
+}
+
+#[test]
+fn command_line_with_the_password_of_a_socket_is_not_repeated() {
+    for mistake in ["--ttl 1 min job", "job true"] {
+        let line = format!("run --node unix:/a.sock?pass={PASSWORD} {mistake}");
+        let ended = CommandLine::without_nodes(&line).finish();
+        assert_eq!(ended.code, 64, "{}", ended.err);
+        assert_hides(PASSWORD, &ended.full_err);
     }
 }
