@@ -5,6 +5,8 @@
 //! for that, they return `TOO_SLOW`, and the suite repeats them with a longer TTL. The table in
 //! `conformance.rs` documents each check.
 
+use std::time::Duration;
+
 use super::{
     case::Case,
     constants::LONG_TTL,
@@ -64,17 +66,26 @@ pub(super) async fn an_acquire_of_some_that_are_held_is_granted(case: Case<'_>) 
 }
 
 pub(super) async fn an_extension_lengthens_the_ttl(case: Case<'_>) -> Outcome {
-    let ttl = case.ttl;
-    let a = case.first();
-    let key = case.name("key");
-    let acquired = a.acquire(&key, ttl).await;
-    acquired.must(AcquireReply::Granted)?;
-    let extended = a.extend(&key, 2 * ttl).await;
-    if extended.ended_at >= acquired.expiry_window(ttl).earliest() {
-        return Ok(TOO_SLOW);
+    let (a, mut verdict) = (case.first(), Verdict::Passed);
+    // The second extension adds only a little time, and its TTL is not a whole number of seconds. Rounding
+    // that TTL up is safe, but rounding it down or skipping the write gives the lock to two holders.
+    let long = case.ttl + Duration::from_millis(1_290);
+    for (label, old_ttl, new_ttl, rounding) in [
+        ("key", case.ttl, 2 * case.ttl, Duration::ZERO),
+        ("long", long * 3 / 4, long, Duration::from_secs(1)),
+    ] {
+        let key = case.name(label);
+        let acquired = a.acquire(&key, old_ttl).await;
+        acquired.must(AcquireReply::Granted)?;
+        let extended = a.extend(&key, new_ttl).await;
+        if extended.ended_at >= acquired.expiry_window(old_ttl).earliest() {
+            return Ok(TOO_SLOW);
+        }
+        extended.must(AcquireReply::Granted)?;
+        let window = extended.expiry_window(new_ttl).allowing_delay(rounding);
+        verdict = verdict.and(case.must_expire_in(&key, window).await?);
     }
-    extended.must(AcquireReply::Granted)?;
-    case.must_expire_in(&key, extended.expiry_window(2 * ttl)).await
+    Ok(verdict)
 }
 
 pub(super) async fn an_extension_of_several_lengthens_all(case: Case<'_>) -> Outcome {

@@ -108,7 +108,7 @@ pub(super) async fn a_note_is_beside_each_key_that_the_token_holds(case: Case<'_
 
 pub(super) async fn a_note_leaves_the_key_as_it_is(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let a = case.holder();
+    let a = case.first();
     let key = case.name("key");
     let acquired = a.acquire(&key, ttl).await;
     acquired.must(AcquireReply::Granted)?;

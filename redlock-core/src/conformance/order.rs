@@ -14,7 +14,7 @@ use super::{
     verdict::{Outcome, Verdict, Violation},
 };
 use crate::{
-    backend::{Acquire, AcquireReply, Extend, Release, ReleaseReply},
+    backend::{AcquireReply, Extend, Release, ReleaseReply},
     formatting::with_sources,
     resources::Resources,
 };
@@ -70,9 +70,16 @@ pub(super) async fn a_request_that_was_never_polled_does_nothing(case: Case<'_>)
     let (free, held) = (Resources::from(case.name("free")), Resources::from(case.name("held")));
     b.acquire(held.clone(), LONG_TTL).await.must(AcquireReply::Granted)?;
     let (backend, timeout) = (case.setup.backend, case.setup.timeout);
-    drop(backend.acquire(Acquire::new(&free, &a.token, LONG_TTL, timeout)));
-    drop(backend.extend(Extend::new(&held, &b.token, LONG_TTL, timeout)));
-    drop(backend.release(Release::new(&held, &b.token, timeout)));
+    drop(backend.acquire(a.acquire_request(&free, LONG_TTL)));
+    drop(
+        backend.extend(Extend {
+            caller_enforces_timeout: true,
+            ..Extend::new(&held, &b.token, LONG_TTL, timeout)
+        }),
+    );
+    drop(
+        backend.release(Release { caller_enforces_timeout: true, ..Release::new(&held, &b.token, timeout) }),
+    );
     case.log_event("A's acquire of \"free\" and B's extend and release of \"held\" are dropped unpolled");
     case.sleep(SETTLE_TIME).await;
     b.must_hold(held).await?;

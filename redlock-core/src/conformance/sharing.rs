@@ -40,11 +40,15 @@ pub(super) async fn readers_share_a_key_and_keep_others_out(case: Case<'_>) -> O
 
 pub(super) async fn a_key_is_held_until_the_last_reader_is_out(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let [first, second] = readers(&case);
+    let [first, second, third] = readers(&case);
     let writer = case.holder();
-    let (key, other) = (case.name("key"), case.name("other"));
-    first.acquire(&key, ttl).await.must(AcquireReply::Granted)?;
-    second.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    let [key, other, left] = ["key", "other", "left by a third reader"].map(|label| case.name(label));
+    for name in [&key, &left] {
+        first.acquire(name, ttl).await.must(AcquireReply::Granted)?;
+        second.acquire(name, LONG_TTL).await.must(AcquireReply::Granted)?;
+    }
+    third.acquire(&left, 2 * LONG_TTL).await.must(AcquireReply::Granted)?;
+    third.release(&left).await.must(ReleaseReply::Removed)?;
     // `key` must stay held after the shorter of its readers' TTLs has ended. `other` tests the reverse: once
     // the reader with the longer TTL releases that key, it must expire with the remaining reader's TTL.
     first.acquire(&other, LONG_TTL).await.must(AcquireReply::Granted)?;
@@ -54,16 +58,22 @@ pub(super) async fn a_key_is_held_until_the_last_reader_is_out(case: Case<'_>) -
     let verdict = case.must_expire_in(&other, last.expiry_window(ttl)).await?;
     case.sleep(2 * ttl).await;
     writer.acquire(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
+    writer.acquire(&left, LONG_TTL).await.must(AcquireReply::Refused)?;
     Ok(verdict)
 }
 
 pub(super) async fn a_reader_is_out_after_its_own_ttl(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
-    let [first, second] = readers(&case);
-    let key = case.name("key");
-    first.acquire(&key, ttl).await.must(AcquireReply::Granted)?;
-    second.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
+    let [first, second, third] = readers(&case);
+    // Any request may remove an expired reader, so the third reader joins on a separate key.
+    let (key, joined) = (case.name("key"), case.name("joined"));
+    for name in [&key, &joined] {
+        first.acquire(name, ttl).await.must(AcquireReply::Granted)?;
+        second.acquire(name, LONG_TTL).await.must(AcquireReply::Granted)?;
+    }
     case.sleep(2 * ttl).await;
+    third.acquire(&joined, LONG_TTL).await.must(AcquireReply::Granted)?;
+    second.must_hold(&joined).await?;
     first.extend(&key, LONG_TTL).await.must(AcquireReply::Refused)?;
     first.release(&key).await.must(ReleaseReply::NotHeld)?;
     second.must_hold(&key).await?;
@@ -158,6 +168,7 @@ pub(super) async fn new_readers_wait_while_they_are_held_back(case: Case<'_>) ->
     second.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     writer.hold_back(&key, ttl).await.must(())?;
     case.sleep(2 * ttl).await;
+    second.must_hold(&key).await?;
     first.acquire(&key, LONG_TTL).await.must(AcquireReply::Granted)?;
     Ok(Verdict::Passed)
 }
@@ -181,8 +192,8 @@ pub(super) async fn a_watch_of_a_reader_ends_when_new_ones_are_let_in(case: Case
     Ok(Verdict::Passed)
 }
 
-/// Creates two clients that request shared locks.
-fn readers<'k>(case: &Case<'k>) -> [Holder<'k>; 2] {
+/// Creates clients that request shared locks.
+fn readers<'k, const N: usize>(case: &Case<'k>) -> [Holder<'k>; N] {
     case.holders().map(Holder::into_reader)
 }
 

@@ -46,6 +46,10 @@ pub(super) async fn a_replacement_needs_the_old_token(case: Case<'_>) -> Outcome
     c.acquire(&held, LONG_TTL).await.must(AcquireReply::Granted)?;
     b.replace(&held, &a, LONG_TTL).await.must(AcquireReply::Refused)?;
     c.must_hold(&held).await?;
+    let expired = case.name("expired");
+    a.acquire(&expired, case.ttl / 10).await.must(AcquireReply::Granted)?;
+    case.sleep(case.ttl).await;
+    b.replace(&expired, &a, LONG_TTL).await.must(AcquireReply::Refused)?;
     Ok(Verdict::Passed)
 }
 

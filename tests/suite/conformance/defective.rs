@@ -68,6 +68,8 @@ pub(super) struct AnyRequest {
     pub(super) ttl: Duration,
     pub(super) timeout: Duration,
     pub(super) shared: bool,
+    /// Whether an acquire request allows the reply `HeldBy`.
+    pub(super) names_holder: bool,
     /// The proposed fencing token of an `AcquireFenced` request, or the fencing token of a `Raise` request.
     pub(super) number: u64,
     pub(super) counter_ttl: Option<Duration>,
@@ -337,6 +339,7 @@ macro_rules! request_methods {
                     ttl: Duration::ZERO,
                     timeout: $request.timeout,
                     shared: false,
+                    names_holder: false,
                     number: 0,
                     counter_ttl: None,
                     note: None,
@@ -350,7 +353,10 @@ macro_rules! request_methods {
 impl LockBackend for Defective {
     request_methods! { request;
         acquire: Acquire => AcquireReply {
-            token: request.token.clone(), ttl: request.ttl, shared: request.shared
+            token: request.token.clone(),
+            ttl: request.ttl,
+            shared: request.shared,
+            names_holder: request.names_holder
         };
         extend: Extend => AcquireReply {
             token: request.token.clone(), ttl: request.ttl, shared: request.shared
@@ -368,6 +374,7 @@ impl LockBackend for Defective {
         acquire_fenced: AcquireFenced => FencedReply {
             token: request.token.clone(),
             ttl: request.ttl,
+            names_holder: request.names_holder,
             number: request.proposal,
             counter_ttl: request.counter_ttl
         };

@@ -7,7 +7,7 @@ use std::{num::NonZeroU64, time::Duration};
 
 use super::{Exchange, Holder};
 use crate::{
-    backend::{Acquire, AcquireFenced, AcquireReply, BackendErrorKind, FencedReply, Raise},
+    backend::{AcquireFenced, AcquireReply, BackendErrorKind, FencedReply, Raise},
     conformance::{constants::LONG_TTL, verdict::Violation},
     resources::Resources,
 };
@@ -33,13 +33,13 @@ impl<'k> Holder<'k> {
     ) -> Exchange<'k, FencedReply> {
         let resources = names.into();
         self.case.track_for_cleanup(&resources, &self.token, false);
-        let acquire = Acquire {
-            caller_enforces_timeout: true,
-            ..Acquire::new(&resources, &self.token, ttl, self.timeout)
-        };
-        let request = AcquireFenced::new(acquire, proposal, Some(counter_ttl));
-        let verb = format!("sends acquire_fenced (TTL {ttl:?}, proposal {proposal}) for");
-        self.send(&verb, &resources, self.backend.acquire_fenced(request)).await
+        let request = AcquireFenced::new(self.acquire_request(&resources, ttl), proposal, Some(counter_ttl));
+        let verb =
+            format!("sends acquire_fenced ({}TTL {ttl:?}, proposal {proposal}) for", self.restoring_label());
+        self.send(&verb, &resources, self.backend.acquire_fenced(request)).await.map(|reply| match reply {
+            FencedReply::HeldBy(_) if request.names_holder => FencedReply::Refused,
+            reply => reply,
+        })
     }
 
     /// Sends a `raise` request whose fencing counters do not expire during the check.
@@ -79,13 +79,11 @@ impl<'k> Holder<'k> {
 impl<'k> Exchange<'k, FencedReply> {
     /// Drops the fencing counter from the reply, for a check that applies to every kind of lock.
     pub(super) fn into_vote(self) -> Exchange<'k, AcquireReply> {
-        let Self { result, started_at, ended_at, timeout, step, case } = self;
-        let vote = |reply| match reply {
+        self.map(|reply| match reply {
             FencedReply::Granted { .. } => AcquireReply::Granted,
             FencedReply::Refused => AcquireReply::Refused,
             FencedReply::HeldBy(holder) => AcquireReply::HeldBy(holder),
-        };
-        Exchange { result: result.map(|result| result.map(vote)), started_at, ended_at, timeout, step, case }
+        })
     }
 
     /// Checks that the server granted the request and returned `counter` as the fencing counter.

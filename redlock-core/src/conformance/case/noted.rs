@@ -22,10 +22,11 @@ impl<'k> Holder<'k> {
     ) -> Exchange<'k, ()> {
         let resources = names.into();
         if note.is_some() {
-            self.case.log().notes_to_remove.push((resources.clone(), self.token.clone()));
+            self.case.log().notes_to_remove.push((resources.clone(), self.token.clone(), self.is_reader()));
         }
         let request = Annotate {
             caller_enforces_timeout: true,
+            shared: self.is_reader(),
             ..Annotate::new(&resources, &self.token, note, self.timeout)
         };
         let verb = note.map_or_else(
