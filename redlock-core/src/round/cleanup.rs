@@ -138,6 +138,12 @@ impl Queue {
         first
     }
 
+    /// Returns the releases that are due and still needed, among the first `limit` in the queue.
+    pub(crate) fn due_releases(&self, limit: usize, now: Instant) -> Vec<PendingRelease> {
+        let is_due = |pending: &&PendingRelease| pending.due <= now && !pending.is_obsolete(now);
+        self.releases.iter().take(limit).filter(is_due).cloned().collect()
+    }
+
     /// Records that the reaper is still running, and is about to wait for a reply until `reply_deadline`. The
     /// call is ignored if the reaper has been replaced.
     pub(crate) fn check_in(&mut self, reaper_id: u64, reply_deadline: Instant) {
@@ -174,7 +180,7 @@ impl Queue {
         }
     }
 
-    /// Finds a pending release. The search is quick, because the reaper works on the first release in the
+    /// Finds a pending release. The search is quick, because the reaper works on the first releases in the
     /// queue.
     fn position(&self, wanted: &PendingRelease) -> Option<usize> {
         self.releases.iter().position(|pending| Arc::ptr_eq(&pending.claim, &wanted.claim))

@@ -2,9 +2,12 @@
 //! block other clients until their TTL expires.
 //!
 //! A reaper is spawned when a release is added to the node's cleanup queue, and exits when the queue is
-//! empty. It sends one release at a time, and backs off exponentially while the node keeps failing.
+//! empty. While the node keeps failing, the reaper sends one release at a time and backs off exponentially.
+//! Once the node replies, the reaper sends growing batches, because an outage can leave many releases.
 
 use std::{future::poll_fn, slice, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
 
 use crate::{
     backend::BackendErrorKind,
@@ -49,7 +52,7 @@ impl Reaper {
     /// Retries releases until the queue is empty or another reaper has replaced this one.
     async fn run(self) {
         let (node, settings) = (&self.node, &self.node.settings);
-        let mut backoff = Duration::ZERO;
+        let (mut backoff, mut batch_size) = (Duration::ZERO, 1);
         loop {
             let now = settings.now();
             let Some(pending) = with_queue(node, |queue| queue.next_release(self.id, now)) else {
@@ -60,27 +63,33 @@ impl Reaper {
                 settings.runtime.sleep(until_due).await;
                 continue;
             }
-            let timeout = settings.timeout(pending.claim.ledger.ttl());
+            let batch = with_queue(node, |queue| queue.due_releases(batch_size, now));
+            let timeouts = batch.iter().map(|pending| settings.timeout(pending.claim.ledger.ttl()));
+            let timeout = timeouts.max().unwrap_or_default();
             with_queue(node, |queue| queue.check_in(self.id, now + timeout));
-            match retry_release(node, &pending.claim).await {
-                NodeOutcome::Failed(error) => {
-                    backoff = match error.kind() {
-                        // A rejection lasts until an operator fixes the configuration, so a quick retry is
-                        // pointless.
-                        BackendErrorKind::Rejected => MAX_BACKOFF,
-                        BackendErrorKind::Indeterminate | BackendErrorKind::Transient => {
-                            (backoff * 2).clamp(timeout.min(MAX_BACKOFF), MAX_BACKOFF)
-                        }
-                    };
-                    with_queue(node, |queue| queue.postpone(pending));
-                    settings.runtime.sleep(backoff).await;
+            let failures = join_all(batch.into_iter().map(|pending| self.retry(pending))).await;
+            (backoff, batch_size) = match failures.into_iter().flatten().next() {
+                None => (Duration::ZERO, (2 * batch_size).min(MAX_BATCH)),
+                // A rejection lasts until an operator fixes the configuration, so a quick retry is pointless.
+                Some(BackendErrorKind::Rejected) => (MAX_BACKOFF, 1),
+                Some(BackendErrorKind::Indeterminate | BackendErrorKind::Transient) => {
+                    ((backoff * 2).clamp(timeout.min(MAX_BACKOFF), MAX_BACKOFF), 1)
                 }
-                _ => {
-                    with_queue(node, |queue| queue.complete(&pending));
-                    backoff = Duration::ZERO;
-                }
+            };
+            if !backoff.is_zero() {
+                settings.runtime.sleep(backoff).await;
             }
         }
+    }
+
+    /// Retries one release and updates the queue. Returns the kind of error if the retry failed.
+    async fn retry(&self, pending: PendingRelease) -> Option<BackendErrorKind> {
+        if let NodeOutcome::Failed(error) = retry_release(&self.node, &pending.claim).await {
+            with_queue(&self.node, |queue| queue.postpone(pending));
+            return Some(error.kind());
+        }
+        with_queue(&self.node, |queue| queue.complete(&pending));
+        None
     }
 }
 
@@ -110,3 +119,5 @@ fn with_queue<T>(node: &Node, change: impl FnOnce(&mut Queue) -> T) -> T {
 
 /// The longest delay before a retry.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// The most releases that a reaper has in flight.
+const MAX_BATCH: usize = 64;

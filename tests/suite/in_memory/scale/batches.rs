@@ -177,3 +177,19 @@ fn forgotten_batch_releases_its_keys_and_does_not_delay_later_releases() {
         harness.assert_free("y");
     });
 }
+
+#[test]
+fn thousands_of_pending_releases_finish_soon_after_a_distant_node_recovers() {
+    Harness::new(3).test(async |harness| {
+        let (redlock, names) = (harness.redlock(), names("x", 2_000));
+        let locks = join_all(names.iter().map(|name| redlock.lock(name.as_str(), TTL).into_future())).await;
+        Down.inject(harness);
+        drop(locks);
+        harness.sleep(1_000).await;
+        set_round_trips(harness, [50; 3]);
+        harness.nodes[0].start();
+        harness.sleep(3_000).await;
+        names.iter().for_each(|name| harness.assert_free(name));
+        harness.assert_idle();
+    });
+}
