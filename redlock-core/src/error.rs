@@ -58,8 +58,8 @@ pub enum Error {
     ///
     /// Rarely, the servers are healthy, but every attempt of the call ended in a split vote: competing
     /// clients each locked some of the servers, and none of them reached a quorum. The error message then
-    /// says that the vote was split. A call also returns this error, and says why, if your task keeps polling
-    /// the call too late to use the servers' replies.
+    /// says that the vote was split. A call also returns this error, and says why, if your task repeatedly
+    /// polls the call too late.
     #[error(
         "could not get a quorum of servers for {}{} ({_0})",
         .0.resources,
@@ -302,7 +302,7 @@ pub(crate) struct FailedRound {
     /// Whether the caller stopped polling the round's future until the round's time had run out.
     pub(crate) was_abandoned: bool,
     /// Whether the round failed because its call was polled too late. This is the case if the round was
-    /// abandoned, if its grants expired before they were read, or if the keys of such a round blocked it.
+    /// abandoned, if its grants expired before they were read, or if an earlier late attempt blocked it.
     pub(crate) was_polled_late: bool,
     /// How long the slowest grant or refusal took. It is recorded only for attempts to acquire a lock.
     pub(crate) round_trip: Duration,

@@ -41,7 +41,7 @@ pub(crate) struct NextExtension {
     pub(crate) due: Instant,
     /// The time at which the lock expires unless it is extended.
     pub(crate) deadline: Instant,
-    /// The node timeout for the lock's TTL.
+    /// The node timeout for the lock's TTL, which is the same for all of its extensions.
     pub(crate) timeout: Duration,
 }
 
@@ -68,6 +68,10 @@ struct Schedule {
     /// The locks that were moved out of `overdue` because their extension would probably fail. They get only
     /// the spare capacity, so that they cannot make other locks expire too.
     doubtful: BTreeSet<(Instant, u64)>,
+    /// The IDs of all locks, ordered by their node timeout.
+    timeouts: BTreeSet<(Duration, u64)>,
+    /// The number of extensions that have succeeded.
+    successes: u64,
     pace: Pace,
     /// Whether the background task has been spawned and has not yet exited or been dropped.
     has_task: bool,
@@ -79,6 +83,40 @@ struct Schedule {
 }
 
 impl Schedule {
+    fn remove(&mut self, id: u64) -> Option<ScheduledLock> {
+        let scheduled = self.locks.remove(&id)?;
+        let NextExtension { due, deadline, timeout } = scheduled.next;
+        self.upcoming.remove(&(due, id));
+        self.overdue.remove(&(deadline, id));
+        self.doubtful.remove(&(deadline, id));
+        self.timeouts.remove(&(timeout, id));
+        Some(scheduled)
+    }
+
+    /// Records the outcome of a lock's extension, and schedules its next extension.
+    fn reschedule(&mut self, id: u64, outcome: Outcome, next: NextExtension) {
+        let Some(scheduled) = self.locks.get_mut(&id) else { return };
+        let shortest_timeout = self.timeouts.first().map_or(next.timeout, |(timeout, _)| *timeout);
+        let insufficient_timeout = self.pace.insufficient_timeout();
+        self.pace.record(outcome, scheduled.others_in_flight, next.timeout, shortest_timeout);
+        if self.pace.insufficient_timeout() < insufficient_timeout {
+            // The quorum has recovered, so the doubtful locks may be promising again.
+            self.overdue.append(&mut self.doubtful);
+        }
+        if let Outcome::Extended(_) = outcome {
+            self.successes += 1;
+            (scheduled.is_failing, scheduled.successes_at_failure) = (false, None);
+        } else {
+            // Two failures in a row count against a lock only if other locks were extended in between.
+            // Otherwise the cause is an outage, which affects all locks alike.
+            let earlier = scheduled.successes_at_failure.replace(self.successes);
+            scheduled.is_failing =
+                outcome == Outcome::Denied || earlier.is_some_and(|count| count < self.successes);
+        }
+        (scheduled.next, scheduled.abort_handle) = (next, None);
+        self.upcoming.insert((next.due, id));
+    }
+
     /// Chooses the lock to extend next, removes it from the locks that are due, and returns its ID.
     fn take_most_urgent(&mut self, now: Instant) -> Option<u64> {
         // An expired lock needs no request, so reporting its loss does not delay the other locks.
@@ -87,7 +125,9 @@ impl Schedule {
         }
         let replied_by = now + self.pace.time_needed();
         let is_promising = |lock: &ScheduledLock| {
-            lock.next.deadline >= replied_by && !lock.is_failing && self.pace.is_sufficient(lock.next.timeout)
+            lock.next.deadline >= replied_by
+                && !lock.is_failing
+                && lock.next.timeout > self.pace.insufficient_timeout()
         };
         while let Some((deadline, id)) = self.overdue.pop_first() {
             if self.locks.get(&id).is_some_and(is_promising) {
@@ -106,10 +146,9 @@ struct ScheduledLock {
     lock: Arc<dyn Extendable>,
     renewal: Renewal,
     next: NextExtension,
-    /// Whether the lock's latest extension failed.
-    has_failed: bool,
-    /// Whether the next extension will probably fail too, because the latest extension was denied or the
-    /// latest two have failed.
+    /// The value of `Schedule::successes` when the lock's latest extension failed, or `None` if it succeeded.
+    successes_at_failure: Option<u64>,
+    /// Whether the next extension will probably fail too.
     is_failing: bool,
     /// How many other extensions were in flight when the lock's latest extension started.
     others_in_flight: usize,
@@ -135,11 +174,12 @@ impl Extender {
             state.last_id += 1;
             let id = state.last_id;
             state.upcoming.insert((next.due, id));
+            state.timeouts.insert((next.timeout, id));
             let scheduled = ScheduledLock {
                 lock,
                 renewal,
                 next,
-                has_failed: false,
+                successes_at_failure: None,
                 is_failing: false,
                 others_in_flight: 0,
                 abort_handle: None,
@@ -193,10 +233,7 @@ impl Drop for ExtenderEntry {
     fn drop(&mut self) {
         let (scheduled, waker) = {
             let mut state = self.extender.state();
-            let Some(scheduled) = state.locks.remove(&self.id) else { return };
-            state.upcoming.remove(&(scheduled.next.due, self.id));
-            state.overdue.remove(&(scheduled.next.deadline, self.id));
-            state.doubtful.remove(&(scheduled.next.deadline, self.id));
+            let Some(scheduled) = state.remove(self.id) else { return };
             // After the last lock has been removed, wake the task so that it exits.
             let waker = if state.locks.is_empty() { state.waker.take() } else { None };
             (scheduled, waker)
@@ -284,21 +321,13 @@ impl Driver {
     /// Handles a completed extension: records its outcome, and schedules the lock's next extension. Removes
     /// the lock if `result` is `None`.
     fn finish(&self, id: u64, result: Option<(Outcome, NextExtension)>) {
-        let removed = {
-            let Schedule { locks, upcoming, pace, .. } = &mut *self.extender.state();
-            match (locks.get_mut(&id), result) {
-                (Some(scheduled), Some((outcome, next))) => {
-                    pace.record(outcome, next.timeout, scheduled.others_in_flight);
-                    let has_failed = !matches!(outcome, Outcome::Extended(_));
-                    scheduled.is_failing = outcome == Outcome::Denied || has_failed && scheduled.has_failed;
-                    scheduled.has_failed = has_failed;
-                    (scheduled.next, scheduled.abort_handle) = (next, None);
-                    upcoming.insert((next.due, id));
-                    None
-                }
-                _ => locks.remove(&id),
-            }
-        };
+        let mut state = self.extender.state();
+        if let Some((outcome, next)) = result {
+            return state.reschedule(id, outcome, next);
+        }
+        let removed = state.remove(id);
+        // Dropping a lock can run arbitrary code, so unlock the mutex first.
+        drop(state);
         drop(removed);
     }
 }

@@ -3,7 +3,7 @@
 //! A slow reply has two possible causes, which need opposite responses. If the quorum is far away, more
 //! extensions must be in flight to keep up. If the extensions are queueing, fewer must be, or they will time
 //! out. To tell the causes apart, this module measures the distance only with extensions that start while few
-//! others are in flight, and takes any further delay for queueing.
+//! others are in flight, and treats any further delay as queueing.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub(crate) enum Outcome {
     Repaired,
     /// Enough nodes replied, but too few of them confirmed the extension.
     Denied,
-    /// Too few nodes had voted when the extension failed after this time.
+    /// The extension failed after this time, because too few nodes voted.
     Unanswered(Duration),
 }
 
@@ -29,8 +29,8 @@ pub(super) struct Pace {
     round_trip: Duration,
     /// The average duration of recent extensions that started while few others were in flight.
     unloaded_round_trip: Duration,
-    /// How long an extension waited in vain although few others were in flight. Any faster success resets
-    /// this time to zero.
+    /// The longest wait of an unanswered extension that started while few others were in flight. It is reset
+    /// to zero when an extension succeeds in less time.
     insufficient_timeout: Duration,
 }
 
@@ -42,22 +42,29 @@ impl Pace {
     /// Returns how much validity a lock needs for its extension to finish in time, with a margin for slower
     /// replies.
     pub(super) fn time_needed(&self) -> Duration {
-        2 * self.round_trip
+        self.round_trip * 5 / 4
     }
 
-    /// Returns whether a quorum can be expected to reply within `timeout`.
-    pub(super) fn is_sufficient(&self, timeout: Duration) -> bool {
-        timeout > self.insufficient_timeout
+    /// Returns a time within which the quorum is not expected to reply, or zero if none is known.
+    pub(super) fn insufficient_timeout(&self) -> Duration {
+        self.insufficient_timeout
     }
 
     /// Records an extension with this node `timeout` that started while `others` were in flight.
+    /// `shortest_timeout` is the shortest node timeout of all locks, whose extensions share the same queues.
     ///
-    /// The limit falls by one if the extension went unanswered, or if queueing used more than 25% of the time
-    /// that the distance leaves before the timeout. Otherwise the limit rises by one. The limit stops falling
-    /// at half of `others`, because one long queue delays all extensions in flight.
-    pub(super) fn record(&mut self, outcome: Outcome, timeout: Duration, others: usize) {
+    /// The limit falls if the extension went unanswered or queued for too long, and otherwise rises by one.
+    pub(super) fn record(
+        &mut self,
+        outcome: Outcome,
+        others: usize,
+        timeout: Duration,
+        shortest_timeout: Duration,
+    ) {
         let is_unloaded = others < MIN_CONCURRENCY;
-        let is_overloaded = match outcome {
+        // One long queue delays many extensions, which together must not lower the limit to its minimum.
+        let lowered = if self.limit > others / 2 { self.limit - 1 } else { self.limit };
+        let limit = match outcome {
             Outcome::Extended(took) => {
                 // If this process was paused during the extension, the measured time includes the pause.
                 let took = took.min(timeout);
@@ -68,22 +75,24 @@ impl Pace {
                 if took < self.insufficient_timeout {
                     self.insufficient_timeout = Duration::ZERO;
                 }
-                took > self.unloaded_round_trip + timeout.saturating_sub(self.unloaded_round_trip) / 4
+                let spare_time = timeout.saturating_sub(self.unloaded_round_trip).min(shortest_timeout);
+                if took > self.unloaded_round_trip + spare_time / 4 {
+                    // In quiet times, the limit grows far beyond the number of extensions in flight.
+                    lowered.min(2 * others)
+                } else {
+                    self.limit + 1
+                }
             }
             // A majority replied in time, even if the extension then waited for a hung node.
-            Outcome::Repaired | Outcome::Denied => false,
+            Outcome::Repaired | Outcome::Denied => self.limit + 1,
             Outcome::Unanswered(waited) => {
                 if is_unloaded {
                     self.insufficient_timeout = self.insufficient_timeout.max(waited.min(timeout));
                 }
-                true
+                lowered
             }
         };
-        if !is_overloaded {
-            self.limit = (self.limit + 1).min(MAX_CONCURRENCY);
-        } else if self.limit > (others / 2).max(MIN_CONCURRENCY) {
-            self.limit -= 1;
-        }
+        self.limit = limit.clamp(MIN_CONCURRENCY, MAX_CONCURRENCY);
     }
 }
 

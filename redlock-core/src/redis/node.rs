@@ -59,8 +59,8 @@ use crate::{
 /// connection. Clones of a node share all of these connections.
 pub struct Node<C: ClientConnection> {
     links: Arc<PerRuntime<Link<C>>>,
-    /// Whether any of the links has connected. Until then, no request has been sent. The caller's link alone
-    /// cannot show that, because a request can be sent on one runtime and time out on another.
+    /// Whether any of the links has connected. Until then, no request has been sent. All links share this
+    /// flag, because a request can be sent on one runtime and time out on another.
     has_ever_connected: Arc<AtomicBool>,
     name: Option<Arc<str>>,
 }

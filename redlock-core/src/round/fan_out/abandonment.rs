@@ -28,7 +28,7 @@ pub(super) struct Caller {
     waker: Option<Waker>,
     /// Whether the task was woken at the timeout and has not polled the round since.
     is_overdue: bool,
-    /// A clone of `Settings::awaited_rounds`, which counts this round until the task leaves or abandons it.
+    /// A clone of `Settings::awaited_rounds`, held until the round ends, loses its caller or is abandoned.
     awaited: Option<Arc<()>>,
 }
 

@@ -117,28 +117,51 @@ fn distant_quorum_loses_only_the_locks_beyond_its_capacity(#[values(1, 3)] times
     });
 }
 
-/// The node executes 200 extensions per second, one after the other. That is enough for about 830 locks, and
-/// a queue of 100 extensions takes as long as the node timeout.
+/// Returns a lock manager whose node executes 200 extensions per second, one at a time. That is enough to
+/// extend about 830 locks on schedule, and a queue of 100 extensions takes as long as the node timeout.
+fn over_a_busy_node(harness: &Harness, round_trip: u64) -> Redlock {
+    harness.redlock_over(|node| {
+        let (runtime, busy_until) = (harness.runtime.clone(), Mutex::new(harness.now()));
+        Interceptor::new(node, move |verb, request| {
+            if verb != "extend" {
+                return request;
+            }
+            let mut busy_until = busy_until.lock().unwrap();
+            *busy_until = runtime.now().max(*busy_until) + ms(5);
+            runtime.sleep(*busy_until - runtime.now() + ms(round_trip)).then(|()| request).boxed()
+        })
+    })
+}
+
 #[rstest]
 fn busy_node_loses_only_the_locks_beyond_its_capacity(
     #[values(0, 150)] round_trip: u64,
     #[values(800, 4_000)] locks: usize,
 ) {
     Harness::new(1).test(async |harness| {
-        let redlock = harness.redlock_over(|node| {
-            let (runtime, busy_until) = (harness.runtime.clone(), Mutex::new(harness.now()));
-            Interceptor::new(node, move |verb, request| {
-                if verb != "extend" {
-                    return request;
-                }
-                let mut busy_until = busy_until.lock().unwrap();
-                *busy_until = runtime.now().max(*busy_until) + ms(5);
-                runtime.sleep(*busy_until - runtime.now() + ms(round_trip)).then(|()| request).boxed()
-            })
-        });
+        let redlock = over_a_busy_node(harness, round_trip);
         let guards = keep(&redlock, &names("x", locks), TTL).await;
         harness.sleep(40_000).await;
         assert!(locks - lost(&guards) >= 800, "{} lost", lost(&guards));
+    });
+}
+
+/// The extensions of the long locks form a backlog from the 10th second to about the 20th.
+#[rstest]
+#[case(s(4), None)]
+#[case(TTL, Some(Down))]
+#[case(TTL, Some(Hung))]
+fn backlog_of_long_locks_does_not_starve_short_locks(#[case] ttl: Duration, #[case] outage: Option<Fault>) {
+    Harness::new(1).test(async |harness| {
+        let redlock = over_a_busy_node(harness, 0);
+        let long = keep(&redlock, &names("long", 2_000), s(30)).await;
+        let short = keep(&redlock, &names("short", 50), ttl).await;
+        harness.sleep(11_000).await;
+        outage.inspect(|fault| fault.inject(harness));
+        harness.sleep(3_000).await;
+        harness.nodes[0].start();
+        harness.sleep(30_000).await;
+        assert_eq!([lost(&short), lost(&long)], [0, 0]);
     });
 }
 
