@@ -2,7 +2,6 @@
 //! implements `NodeControl`, so that the suite can also check the backend while the server is paused or down.
 
 use std::{
-    net::TcpListener,
     process::{Child, Command, Stdio},
     sync::Mutex,
 };
@@ -12,6 +11,7 @@ use redlock_core::{
     conformance::{FaultOutcome, NodeControl, Suite},
     node::{Acquire, AcquireReply, LockBackend, Release},
 };
+use tokio::net::TcpSocket;
 
 use super::*;
 
@@ -62,13 +62,20 @@ async fn queued_requests_are_not_sent_after_a_drop_or_a_timeout() {
 #[derive(Debug)]
 struct Server {
     port: u16,
+    /// A socket that is bound to the port but does not listen. It keeps other tests from getting the port
+    /// while the server is starting or down.
+    _reservation: TcpSocket,
     process: Mutex<Child>,
 }
 
 impl Server {
     fn start() -> Self {
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        Self { port, process: Mutex::new(spawn_server(port)) }
+        let socket = TcpSocket::new_v4().unwrap();
+        // The server also sets `SO_REUSEADDR`, which lets it bind to the reserved port.
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = socket.local_addr().unwrap().port();
+        Self { port, _reservation: socket, process: Mutex::new(spawn_server(port)) }
     }
 
     fn address(&self) -> String {

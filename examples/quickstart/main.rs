@@ -252,15 +252,13 @@ fn varied_delay(worker: usize, turn: usize) -> Duration {
 }
 
 #[cfg(test)]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn mutual_exclusion_holds_while_two_of_five_nodes_fail() {
     let run = Arc::new(Run::new(std::iter::empty()).unwrap());
     let (holds, failures) = run.clone().run_workers().await;
     let proof = run.proof(&holds);
     assert!(proof.is_valid() && failures.is_empty(), "{proof}, {failures:?}");
-    // Nodes b and d must be reported as down. Other nodes may be reported too, because a healthy node can
-    // time out on a busy machine.
-    assert!(run.health.down(run.timeline.now()).is_superset(&[1, 3].into()), "{:?}", run.health.changes());
+    assert_eq!(run.health.down(run.timeline.now()), [1, 3].into(), "{:?}", run.health.changes());
 
     let text = format!("{}{proof}", run.summary(&holds));
     assert!(text.lines().count() <= 30 && text.lines().all(|line| line.len() <= 100), "{text}");

@@ -2,9 +2,10 @@
 //! worker or server, and what happened. By default, only failures and recoveries are printed. `--details`
 //! adds every release and every acquisition, with the vote of each server.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redlock_redis_rs::{NodeOutcome, NodeReply};
+use tokio::time::Instant;
 
 /// Measures the time since the start of the run, and prints the events.
 #[derive(Debug)]

@@ -101,7 +101,7 @@ async fn work(redlock: Redlock) {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn exported_metrics_show_locks_and_node_failures() {
         let text = run_workers(&[]).await.unwrap();
         for line in [
