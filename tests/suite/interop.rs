@@ -208,7 +208,7 @@ pub(crate) async fn unlocking_an_expired_lock_does_not_affect_the_new_holder(
 ) {
     let ours = harness.ours();
     let start = Instant::now();
-    let late = theirs.lock(&["a"], SHORT_TTL).await.expect("the resource is free");
+    let late = acquire_theirs_with_ttl(&*theirs, "a", SHORT_TTL).await;
     let lock = acquire_ours(&ours, "a").await;
     assert!(
         start.elapsed() > SHORT_TTL - CLOCK_TOLERANCE,
@@ -368,10 +368,14 @@ async fn acquire_ours_with_ttl(
 
 /// Retries until the other client acquires `resource`, and returns the lock's ID.
 async fn acquire_theirs(theirs: &dyn OtherClient, resource: &str) -> u64 {
+    acquire_theirs_with_ttl(theirs, resource, TTL).await
+}
+
+async fn acquire_theirs_with_ttl(theirs: &dyn OtherClient, resource: &str, ttl: Duration) -> u64 {
     let start = Instant::now();
     let mut delay = Duration::from_millis(5);
     loop {
-        if let Some(lock) = theirs.lock(&[resource], TTL).await {
+        if let Some(lock) = theirs.lock(&[resource], ttl).await {
             return lock;
         }
         assert!(start.elapsed() < ACQUIRE_TIMEOUT, "the other client never acquired the lock");

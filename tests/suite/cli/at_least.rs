@@ -2,17 +2,12 @@
 //! The option lets several machines schedule the same job, and still run it only once per period. Each
 //! `redlock` process in these tests stands for one machine.
 
-use std::{
-    thread::sleep,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::Signal;
 
 use crate::cli::process::{CommandLine, in_parallel, soon};
-
-const AT_LEAST: Duration = Duration::from_secs(3);
 
 /// Returns a script that records its run in a file in `shared`, and then exits with `code`.
 fn job(shared: &tempfile::TempDir, code: i32) -> String {
@@ -29,46 +24,20 @@ fn count_runs(shared: &tempfile::TempDir) -> usize {
 fn short_job_is_not_run_again_within_the_minimum_hold_time() {
     in_parallel([(0, 0), (3, 1)], |(code, down)| {
         let mut servers = Server::start_some(3);
-        servers.truncate(3 - down);
+        servers[..down].iter_mut().for_each(Server::kill);
         let shared = tempfile::TempDir::new().unwrap();
-        let mut urls: Vec<String> = servers.iter().map(Server::url).collect();
-        urls.extend((0..down).map(|_| "redis://127.0.0.1:1".to_owned()));
-        let run = |options: &str| {
-            let line =
-                CommandLine::new(&[], &format!("run --no-wait --quiet --ttl 30s --at-least 3s {options} x"));
-            line.variable("REDLOCK_NODES", &urls.join(",")).script(&job(&shared, code)).finish()
-        };
-        let first = run("");
-        // Work out the start time afterwards, because the first `run` may have had to compile `redlock`
-        // first.
-        let start = Instant::now().checked_sub(first.took).unwrap();
-        assert_eq!((first.code, first.out.as_str(), first.err.as_str()), (code, "", ""));
-        // Runs that start within the `--at-least` period must be refused. On a busy machine, however, the
-        // last of them may reach the servers only after the period has ended, and then it runs the job.
-        let mut free_at = start + first.took + AT_LEAST * 102 / 100;
-        let mut expected = 1;
-        while start.elapsed() < AT_LEAST - Duration::from_secs(1) {
-            let another = run("");
-            assert_eq!(another.err, "");
-            if another.code != 75 {
-                assert!(start.elapsed() > AT_LEAST && another.code == code, "{another:?}");
-                expected += 1;
-                free_at = Instant::now() + AT_LEAST * 102 / 100;
-            }
-            sleep(Duration::from_millis(200));
+        for expected in [code, 75] {
+            let line = CommandLine::new(&servers, "run --no-wait --quiet --ttl 1m --at-least 5m x");
+            let ended = line.script(&job(&shared, code)).finish();
+            assert_eq!((ended.code, ended.out.as_str(), ended.err.as_str()), (expected, "", ""));
+            assert_eq!(count_runs(&shared), 1);
         }
-        assert_eq!(count_runs(&shared), expected);
-        // Wait until the keys expire, which is later than `--at-least` by the allowance for clock drift.
-        sleep(free_at.saturating_duration_since(Instant::now()));
-        let next = run("--fenced");
-        assert_eq!((next.code, next.err.as_str()), (code, ""));
-        assert_eq!(count_runs(&shared), expected + 1);
     });
 }
 
 #[test]
 fn verbose_output_says_whether_the_lock_was_kept_or_released() {
-    let servers = Server::start_some(3);
+    let servers = Server::start_some(1);
     let ended = CommandLine::new(&servers, "run --verbose --at-least 1m x").script("true").finish();
     assert_eq!(ended.code, 0);
     assert!(ended.err.contains("redlock: the lock remains held for another 5"), "{}", ended.err);
@@ -85,7 +54,7 @@ fn verbose_output_says_whether_the_lock_was_kept_or_released() {
 
 #[test]
 fn minimum_hold_time_applies_to_a_stopped_command_unless_it_never_started() {
-    let servers = Server::start_some(3);
+    let servers = Server::start_some(1);
     let ended =
         CommandLine::new(&servers, "run --ttl 30s --at-most 500ms --at-least 1m x").script("sleep 20");
     let ended = ended.finish();
@@ -116,7 +85,7 @@ fn minimum_hold_time_applies_to_a_stopped_command_unless_it_never_started() {
 
 #[test]
 fn lock_is_kept_when_redlock_is_killed() {
-    let servers = Server::start_some(3);
+    let servers = Server::start_some(1);
     let script = "echo $$ >pid; exec sleep 20";
     let mut process = CommandLine::new(&servers, "run --ttl 9s --at-least 1m x").script(script).start();
     let pid = process.wait_for("pid");

@@ -10,9 +10,7 @@ use std::{
 use redlock_tests::harness::server::Server;
 use rustix::process::Signal;
 
-use crate::cli::process::{
-    CommandLine, Process, in_parallel, is_extended, is_running, repeat_after_timeout, soon,
-};
+use crate::cli::process::{CommandLine, Process, in_parallel, is_extended, is_running, reports_stall, soon};
 
 /// The TTL that most of these tests pass to `--ttl`. It is this long because the watchdog has only a sixth of
 /// the TTL to stop the command, and that must be enough on a busy machine.
@@ -166,27 +164,26 @@ fn command_is_stopped_when_a_majority_of_servers_dies() {
 #[test]
 fn command_keeps_running_when_a_minority_is_paused_or_killed() {
     in_parallel([true, false], |pause| {
-        repeat_after_timeout(|| {
-            let mut servers = Server::start_some(3);
-            let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 5";
-            let mut process = start(&servers, "--ttl 9s", script, "up");
-            if pause {
-                servers[1].pause();
-            } else {
-                servers[1].kill();
-            }
-            assert!(is_extended(&servers[0]), "{}", process.err());
-            assert!(soon(|| process.err().ends_with("; the lock still has a quorum\n")), "{}", process.err());
-            fs::write(process.path("go"), "").unwrap();
-            let ended = process.wait();
-            assert_eq!(ended.code, 5, "paused: {pause}: {}", ended.full_err);
-            assert_eq!(ended.full_err.lines().count(), 1, "paused: {pause}: {}", ended.full_err);
-            assert!(servers[0].get("x").is_none() && servers[2].get("x").is_none());
-            if pause {
-                servers[1].resume();
-                assert!(soon(|| servers[1].get("x").is_none()));
-            }
-        });
+        let mut servers = Server::start_some(3);
+        let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 5";
+        let mut process = start(&servers, "--ttl 6s --kill-after 100ms", script, "up");
+        if pause {
+            servers[1].pause();
+        } else {
+            servers[1].kill();
+        }
+        assert!(is_extended(&servers[0]), "{}", process.err());
+        assert!(soon(|| process.err().contains("; the lock still has a quorum\n")), "{}", process.err());
+        fs::write(process.path("go"), "").unwrap();
+        let ended = process.wait();
+        assert_eq!(ended.code, 5, "paused: {pause}: {}", ended.full_err);
+        let has_stalled = reports_stall(&ended.full_err, [&servers[0], &servers[2]]);
+        assert!(ended.full_err.lines().count() == 1 || has_stalled, "paused: {pause}: {}", ended.full_err);
+        assert!(servers[0].get("x").is_none() && servers[2].get("x").is_none());
+        if pause {
+            servers[1].resume();
+            assert!(soon(|| servers[1].get("x").is_none()));
+        }
     });
 }
 

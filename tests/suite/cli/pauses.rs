@@ -7,22 +7,14 @@ use std::fs;
 use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::process::{CommandLine, Process, in_parallel, is_running, send_signal, soon, state_of};
+use crate::cli::process::{
+    CommandLine, Process, helper_of, in_parallel, is_running, send_signal, soon, state_of,
+};
 
 const RUN_ARGUMENTS: &str = "run --verbose --ttl 4s x";
 
 fn pid_of(process: &Process) -> String {
     process.pid().as_raw_pid().to_string()
-}
-
-/// Returns the PID of the child of `redlock run` that runs the hidden `subcommand`.
-fn helper_of(process: &Process, subcommand: &str) -> Option<String> {
-    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", pid_of(process))).unwrap();
-    let runs_subcommand = |pid: &&str| {
-        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split('\0').nth(1) == Some(subcommand)
-    };
-    children.split_whitespace().find(runs_subcommand).map(str::to_owned)
 }
 
 /// Suspends the process `pid`, and waits until it is suspended or has exited.

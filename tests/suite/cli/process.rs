@@ -9,7 +9,6 @@ use std::{
     io::Write,
     mem,
     os::unix::process::ExitStatusExt,
-    panic::{self, AssertUnwindSafe},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::OnceLock,
@@ -202,18 +201,11 @@ fn is_slow_minority_warning(line: &str) -> bool {
     faults.is_some_and(|(faults, _)| faults.split("; ").all(|fault| fault.contains("no answer")))
 }
 
-/// Runs `test`, and repeats it a few times if it fails with a message that mentions a timeout.
-///
-/// This is for tests that need a short TTL but cannot tolerate a single timeout. The node timeout is 5% of
-/// the TTL, which a busy machine can exceed. The test's assertions must print standard error.
-pub(crate) fn repeat_after_timeout(test: impl Fn()) {
-    for _ in 0..3 {
-        let Err(failure) = panic::catch_unwind(AssertUnwindSafe(&test)) else { return };
-        if !failure.downcast_ref::<String>().is_some_and(|message| message.contains("no answer within")) {
-            panic::resume_unwind(failure);
-        }
-    }
-    test();
+/// Returns whether `messages` say that one of the `healthy` servers did not reply in time. The node timeout
+/// is 5% of the TTL, which a busy machine can exceed, and `redlock` is then right to print more warnings.
+pub(crate) fn reports_stall(messages: &str, healthy: [&Server; 2]) -> bool {
+    let mut timeouts = messages.split([';', '\n']).filter(|reply| reply.contains("no answer"));
+    timeouts.any(|reply| healthy.iter().any(|server| reply.contains(&server.address())))
 }
 
 /// Returns a `ps` listing of all processes and what they are blocked on, to help debug a test that hangs.
@@ -258,6 +250,16 @@ pub(crate) fn in_parallel<C: Send>(cases: impl IntoIterator<Item = C>, test: imp
             scope.spawn(move || test(case));
         }
     });
+}
+
+/// Returns the PID of the child of `redlock run` that runs the hidden `subcommand`.
+pub(crate) fn helper_of(process: &Process, subcommand: &str) -> Option<String> {
+    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", process.process.id())).unwrap();
+    let runs_subcommand = |pid: &&str| {
+        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split('\0').nth(1) == Some(subcommand)
+    };
+    children.split_whitespace().find(runs_subcommand).map(str::to_owned)
 }
 
 /// Returns whether the process `pid` still has a running thread.

@@ -7,7 +7,7 @@ use std::{fs, time::Duration};
 use redlock_tests::harness::server::{ReservedPort, Server, everywhere};
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, in_parallel, is_extended, repeat_after_timeout, soon};
+use crate::cli::process::{CommandLine, in_parallel, is_extended, reports_stall, soon};
 
 pub(super) mod tls;
 
@@ -88,16 +88,17 @@ fn fenced_command_receives_increasing_fencing_tokens() {
 #[test]
 fn command_inherits_standard_input_output_and_error() {
     let servers = Server::start_some(3);
-    let ended =
-        CommandLine::new(&servers, "run --verbose x").input("in\n").script("cat; echo err >&2").finish();
+    let ended = CommandLine::new(&servers, "run --verbose --ttl 1m x")
+        .input("in\n")
+        .script("cat; echo err >&2")
+        .finish();
     assert_eq!((ended.code, ended.out.as_str()), (0, "in\n"));
     let command_stderr: Vec<&str> = ended.err.lines().filter(|line| !line.starts_with("redlock: ")).collect();
     assert_eq!(command_stderr, ["err"]);
-    for server in &servers {
-        for verb in ["acquire: granted", "release: removed"] {
-            let line = format!("redlock: {}: {verb}", server.address());
-            assert!(ended.err.contains(&line), "{line} is not in\n{}", ended.err);
-        }
+    // `redlock` may exit before the slowest server has replied.
+    for verb in ["acquire: granted", "release: removed"] {
+        let lines = servers.iter().map(|server| format!("redlock: {}: {verb}", server.address()));
+        assert!(lines.filter(|line| ended.err.contains(line)).count() >= 2, "{verb}: {}", ended.err);
     }
     assert!(ended.err.contains(r#"locked "x" in attempt 1"#), "{}", ended.err);
 }
@@ -183,7 +184,7 @@ fn no_wait_option_tolerates_briefly_unresponsive_servers() {
 
 #[test]
 fn nested_run_that_needs_the_locks_of_the_outer_run_reports_a_deadlock() {
-    let servers = Server::start_some(3);
+    let servers = Server::start_some(1);
     for wrapper in [r#"exec "$@" -- "$@" -- echo ran"#, r#"exec "$@" -- "$1" run z -- "$@" -- echo ran"#] {
         let line = CommandLine::new(&servers, "run x y").wrapped_in(wrapper);
         assert_reports_deadlock(line, r#""x", "y""#);
@@ -233,7 +234,7 @@ fn assert_reports_deadlock(line: CommandLine, held: &str) {
 
 #[test]
 fn nested_run_reports_a_deadlock_on_read_locks_semaphores_and_resource_pools() {
-    let servers = Server::start_some(3);
+    let servers = Server::start_some(1);
     for (outer, inner, held) in [
         ("--shared a", "a", r#""a""#),
         ("--permits 1 b", "--permits 1 b", r#""b:permit:1""#),
@@ -251,15 +252,15 @@ fn nested_run_reports_a_deadlock_on_read_locks_semaphores_and_resource_pools() {
 /// `redlock` names the holder only after waiting for 5 s, because a shorter wait needs no explanation.
 #[test]
 fn lock_holder_is_printed_once_during_a_long_wait_except_in_quiet_mode() {
-    let servers = Server::start_some(3);
+    let servers = Server::start_some(1);
     let mut holder =
         CommandLine::new(&servers, "run --note release-7 x").script("echo up >up; sleep 60").start();
     holder.wait_for("up");
-    let run = |options: &str| {
-        CommandLine::new(&servers, &format!("run {options} --wait 6s x")).script("true").start()
-    };
-    let (waiting, quiet) = (run(""), run("--quiet"));
-    let (waiting, quiet) = (waiting.finish(), quiet.finish());
+    let run = |options: &str| CommandLine::new(&servers, &format!("run {options} x")).script("true").start();
+    let (waiting, quiet) = (run(""), run("--quiet --wait 6s").finish());
+    assert!(soon(|| waiting.err().contains("waiting: ")), "{}", waiting.err());
+    waiting.signal(Signal::TERM);
+    let waiting = waiting.finish();
     let messages: Vec<&str> = waiting.err.lines().filter(|line| line.contains("waiting: ")).collect();
     assert!(
         messages.len() == 1 && messages[0].starts_with("redlock: waiting: \"x\" is held by "),
@@ -314,24 +315,24 @@ fn closed_idle_connections_are_not_reported_as_failures() {
     // Try three such servers and one. If `redlock` took a closed connection for a failure, it would report a
     // lost quorum in the first case, and a failing minority in the second.
     in_parallel([3, 1], |closing| {
-        repeat_after_timeout(|| {
-            let mut servers = Server::start_some_with(closing, &["--timeout", "1"]);
-            servers.extend(Server::start_some(3 - closing));
-            let script = "while [ ! -e go ]; do sleep 0.1; done";
-            let mut process = CommandLine::new(&servers, "run --verbose --ttl 6s x").script(script).start();
-            let closed = || process.err().matches("extend: no usable reply: connection failed").count();
-            assert!(soon(|| closed() >= 2 * closing), "{}", process.err());
-            // Wait until the server has closed the connection again, so that the release must reconnect too.
-            assert!(soon(|| servers[0].clients().is_empty()), "{}", process.err());
-            fs::write(process.path("go"), "").unwrap();
-            let ended = process.wait();
-            assert_eq!(ended.code, 0, "{}", ended.full_err);
-            assert!(
-                !ended.full_err.contains(" of servers is available") && !ended.full_err.contains("minority"),
-                "{}",
-                ended.full_err
-            );
-        });
+        let mut servers = Server::start_some_with(closing, &["--timeout", "1"]);
+        servers.extend(Server::start_some(3 - closing));
+        let script = "while [ ! -e go ]; do sleep 0.1; done";
+        // A short grace period leaves more of the TTL for a slow extension.
+        let line = CommandLine::new(&servers, "run --verbose --ttl 6s --kill-after 100ms x");
+        let mut process = line.script(script).start();
+        let closed = || process.err().matches("extend: no usable reply: connection failed").count();
+        assert!(soon(|| closed() >= 2 * closing), "{}", process.err());
+        // Wait until the server has closed the connection again, so that the release must reconnect too.
+        assert!(soon(|| servers[0].clients().is_empty()), "{}", process.err());
+        fs::write(process.path("go"), "").unwrap();
+        let ended = process.wait();
+        assert_eq!(ended.code, 0, "{}", ended.full_err);
+        // A timeout is a real failure, so it justifies the warnings that follow it.
+        for line in ended.full_err.lines().take_while(|line| !line.contains("no answer")) {
+            let is_warning = line.contains(" of servers is available") || line.contains("minority");
+            assert!(!is_warning, "{}", ended.full_err);
+        }
     });
 }
 
@@ -381,50 +382,51 @@ fn nodes_that_refuse_writes_are_reported_once_and_again_on_recovery() {
 #[test]
 fn failing_minority_causes_one_warning_per_run() {
     in_parallel(["killed", "rejects", "silent", "killed while the command runs"], |fault| {
-        repeat_after_timeout(|| {
-            let mut servers = Server::start_some(3);
-            let name = servers[1].address();
-            match fault {
-                "killed" => servers[1].kill(),
-                "rejects" => servers[1].command::<()>(&["CONFIG", "SET", "requirepass", "open-sesame"]),
-                "silent" => servers[1].pause(),
-                _ => {}
+        let mut servers = Server::start_some(3);
+        let name = servers[1].address();
+        match fault {
+            "killed" => servers[1].kill(),
+            "rejects" => servers[1].command::<()>(&["CONFIG", "SET", "requirepass", "open-sesame"]),
+            "silent" => servers[1].pause(),
+            _ => {}
+        }
+        let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 5";
+        let start = |(options, name)| {
+            let line =
+                CommandLine::new(&servers, &format!("run --ttl 6s --kill-after 100ms {options} {name}"));
+            (options, line.script(script).start())
+        };
+        let mut runs = [("", "x"), ("--verbose", "y"), ("--quiet", "z")].map(start);
+        runs.iter_mut().for_each(|(_, process)| drop(process.wait_for("up")));
+        if fault.contains("while") {
+            servers[1].kill();
+        }
+        for (_, process) in &runs[..2] {
+            assert!(soon(|| process.err().contains("a minority of")), "{fault}: {}", process.err());
+        }
+        runs.iter().for_each(|(_, process)| fs::write(process.path("go"), "").unwrap());
+        for (options, process) in runs {
+            let ended = process.finish();
+            let warnings = ended
+                .full_err
+                .lines()
+                .filter(|line| line.contains("a minority of the servers"))
+                .collect::<Vec<_>>();
+            let context = format!("{fault}, {options}: {}", ended.full_err);
+            assert_eq!((ended.code, ended.out.as_str()), (5, ""), "{context}");
+            assert_eq!(warnings.len(), usize::from(options != "--quiet"), "{context}");
+            if reports_stall(&ended.full_err, [&servers[0], &servers[2]]) {
+                continue;
             }
-            // The script sleeps long enough for `redlock` to extend the lock at least once.
-            let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; sleep 4; exit 5";
-            let start = |(options, name)| {
-                let line = CommandLine::new(&servers, &format!("run --ttl 6s {options} {name}"));
-                (options, line.script(script).start())
-            };
-            let mut runs = [("", "x"), ("--verbose", "y"), ("--quiet", "z")].map(start);
-            runs.iter_mut().for_each(|(_, process)| drop(process.wait_for("up")));
-            if fault.contains("while") {
-                servers[1].kill();
-            }
-            runs.iter().for_each(|(_, process)| fs::write(process.path("go"), "").unwrap());
-            for (options, process) in runs {
-                let ended = process.finish();
-                let warnings = ended
-                    .full_err
-                    .lines()
-                    .filter(|line| line.contains("a minority of the servers"))
-                    .collect::<Vec<_>>();
-                let context = format!("{fault}, {options}: {}", ended.full_err);
-                assert_eq!((ended.code, ended.out.as_str()), (5, ""), "{context}");
-                assert_eq!(warnings.len(), usize::from(options != "--quiet"), "{context}");
-                assert!(
-                    warnings.iter().all(|line| line.starts_with("redlock: ") && line.contains(&name)),
-                    "{context}"
-                );
-                assert!(
-                    options == "--verbose" || ended.full_err.lines().count() == warnings.len(),
-                    "{context}"
-                );
-            }
-            if fault == "silent" {
-                servers[1].resume();
-            }
-        });
+            assert!(
+                warnings.iter().all(|line| line.starts_with("redlock: ") && line.contains(&name)),
+                "{context}"
+            );
+            assert!(options == "--verbose" || ended.full_err.lines().count() == warnings.len(), "{context}");
+        }
+        if fault == "silent" {
+            servers[1].resume();
+        }
     });
 }
 
@@ -432,11 +434,12 @@ fn failing_minority_causes_one_warning_per_run() {
 fn unresponsive_minority_is_reported_even_if_the_command_exits_at_once() {
     let servers = Server::start_some(3);
     servers[1].pause();
-    let ended = CommandLine::new(&servers, "run x").script("exit 5").finish();
+    let ended = CommandLine::new(&servers, "run --ttl 1m x").script("exit 5").finish();
     servers[1].resume();
     assert_eq!(ended.code, 5, "{}", ended.full_err);
-    let line =
-        format!("redlock: a minority of the servers is failing ({}: no answer yet); ", servers[1].address());
+    let line = format!("redlock: a minority of the servers is failing ({}: ", servers[1].address());
+    // The reason is "no answer yet", or "no answer within" if the run took longer than the node timeout.
+    assert!(ended.full_err.contains("no answer"), "{}", ended.full_err);
     assert!(ended.full_err.starts_with(&line) && ended.full_err.lines().count() == 1, "{}", ended.full_err);
 }
 

@@ -226,9 +226,11 @@ fn lock_name_with_a_password_is_locked_but_not_printed() {
     for password in [format!("a'b\"c\\ {PASSWORD}"), PASSWORD.repeat(40)] {
         let name = format!("postgres://app:{password}@db/orders");
         servers[0].command::<()>(&["SET", &name, "other", "PX", "600000"]);
-        for line in
-            [&["run", "-vn", &name, "--", "true"][..], &["status", &name], &["status", "--json", &name]]
-        {
+        for line in [
+            &["run", "-vn", &name, "--", "true"][..],
+            &["status", "--timeout=20s", &name],
+            &["status", "--timeout=20s", "--json", &name],
+        ] {
             let ended = CommandLine::new(&servers, "").arguments(line).finish();
             let output = ended.out + &ended.full_err;
             assert!(ended.code == 75 && output.contains("postgres://***"), "{output}");
@@ -244,7 +246,7 @@ fn password_in_a_note_does_not_reach_other_clients() {
     let line = CommandLine::new(&servers, "run job --note").arguments([note]);
     let mut holder = line.script("echo $$ >up; exec sleep 100").start();
     holder.wait_for("up");
-    let report = || CommandLine::new(&servers, "status job").finish().out;
+    let report = || CommandLine::new(&servers, "status --timeout 20s job").finish().out;
     assert!(soon(|| report().contains("redis://")), "{}", report());
     assert!(report().contains("copy of redis://10.0.0.5 by root@db1 to redis://***@a"), "{}", report());
 }
@@ -252,7 +254,7 @@ fn password_in_a_note_does_not_reach_other_clients() {
 #[test]
 fn hiding_a_password_leaves_json_valid_and_help_unchanged() {
     let servers = Server::start_some(1);
-    let ended = CommandLine::new(&servers, "status --json redis://u:\"x@h redis://u:").finish();
+    let ended = CommandLine::new(&servers, "status --timeout 20s --json redis://u:\"x@h redis://u:").finish();
     serde_json::from_str::<serde_json::Value>(&ended.out).unwrap();
     let help = |line| CommandLine::without_nodes(line).finish().out;
     assert_eq!(help("run --node redis://a:pw@h --help"), help("run --help"));
@@ -271,7 +273,7 @@ fn mistakes_and_names_without_a_password_are_still_quoted() {
         "https://host:8080/users/@me",
         "https://a?bypass=1",
     ] {
-        let ended = CommandLine::new(&servers, &format!("status {name}")).finish();
+        let ended = CommandLine::new(&servers, &format!("status --timeout 20s {name}")).finish();
         assert!(ended.code == 0 && ended.out.contains(&format!("{name:?}: free")), "{}", ended.out);
     }
 }

@@ -50,7 +50,7 @@ fn permits_option_limits_the_number_of_concurrent_commands() {
     let refused = CommandLine::new(&servers, &format!("{line} --no-wait")).script("true").finish();
     assert_eq!(refused.code, 75, "{}", refused.err);
     for (permits, code, free) in [(2, 75, 0), (3, 0, 1)] {
-        let line = format!("status --permits {permits} exports");
+        let line = format!("status --timeout 20s --permits {permits} exports");
         let status = CommandLine::new(&servers, &line).finish();
         assert_eq!(status.code, code, "{}", status.out);
         assert_eq!(status.out.matches("\": free").count(), free, "{}", status.out);
@@ -68,7 +68,7 @@ fn commands_under_a_shared_lock_run_together_and_exclude_writers() {
         let refused = CommandLine::new(&servers, line).script("true").finish();
         assert_eq!(refused.code, 75, "{}", refused.err);
     }
-    let status = CommandLine::new(&servers, "status index").finish();
+    let status = CommandLine::new(&servers, "status --timeout 20s index").finish();
     assert!(status.code == 75 && status.out.contains("held by readers"), "{}", status.out);
     finish_holders(running.into());
     assert!(soon(|| servers.iter().all(|server| server.get("index").is_none())));

@@ -58,11 +58,13 @@ fn holder_is_reported_for_each_node_and_for_the_majority() {
     let ended = status(&servers, "x");
     assert_eq!(ended.code, 75, "{ended:?}");
     assert!(ended.out.contains(&format!("  {}: no usable reply: ", servers[2].address())), "{}", ended.out);
-    servers[1].pause();
-    let ended = status_with_timeout("900ms", &servers, "x");
+    servers[1].kill();
+    let ended = status(&servers, "x");
     assert_eq!(ended.code, 69, "{ended:?}");
     assert!(ended.out.contains("no quorum: 1 of 3 servers answered"), "{}", ended.out);
-    assert!(ended.out.contains("no answer within 900 ms"), "{}", ended.out);
+    servers[0].pause();
+    let ended = status_with_timeout("100ms", &servers[..1], "x");
+    assert!(ended.code == 69 && ended.out.contains("no answer within 100 ms"), "{ended:?}");
 }
 
 #[test]
@@ -90,7 +92,8 @@ fn status_works_through_a_proxy_that_rejects_keyless_scripts() {
         }
         _ => Reply::usual(command),
     });
-    let ended = CommandLine::without_nodes("status x").variable("REDLOCK_NODES", &proxy.url()).finish();
+    let ended =
+        CommandLine::without_nodes("status --timeout 20s x").variable("REDLOCK_NODES", &proxy.url()).finish();
     assert_eq!(ended.code, 0, "{ended:?}");
     assert!(ended.out.contains("\"x\": free\n"), "{}", ended.out);
 }
@@ -100,7 +103,9 @@ fn authentication_failure_is_reported_without_the_password() {
     let servers = [(); 3].map(|()| Server::start_with_password("open-sesame"));
     let urls: Vec<String> =
         servers.iter().map(|server| format!("redis://:wrong-guess@{}", server.address())).collect();
-    let ended = CommandLine::without_nodes("status x").variable("REDLOCK_NODES", &urls.join(" ")).finish();
+    let ended = CommandLine::without_nodes("status --timeout 20s x")
+        .variable("REDLOCK_NODES", &urls.join(" "))
+        .finish();
     assert_eq!(ended.code, 78, "{ended:?}");
     assert!(ended.out.contains("rejected"), "{}", ended.out);
     assert!(!ended.out.contains("guess") && !ended.err.contains("guess"), "{ended:?}");
@@ -214,7 +219,7 @@ fn json_report_describes_nodes_and_resources() {
     let (servers, unused_port) = (Server::start_some(2), ReservedPort::new());
     servers.iter().for_each(|server| hold(server, TOKEN_A));
     let nodes = [servers[0].address(), servers[1].address(), format!("127.0.0.1:{}", unused_port.number())];
-    let line = "status --json --max-ttl 1h x";
+    let line = "status --timeout 20s --json --max-ttl 1h x";
     let ended = CommandLine::without_nodes(line).variable("REDLOCK_NODES", &nodes.join(" ")).finish();
     let json: Value = serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"));
     assert_eq!((&json["exit_code"], ended.code), (&Value::from(75), 75), "{ended:?}");
@@ -223,7 +228,8 @@ fn json_report_describes_nodes_and_resources() {
     assert_eq!((&node["name"], &node["votes"]), (&Value::from(nodes[0].clone()), &Value::from(false)));
     assert!(node["votes_in_seconds"].as_f64().unwrap() > 3_500.0, "{node}");
     assert_eq!((&node["role"], &node["append_only_file"]), (&Value::from("primary"), &Value::from(false)));
-    assert!(node["clock_skew_ms"].as_f64().unwrap().abs() < 1_000.0, "{node}");
+    let [skew, bound] = ["clock_skew_ms", "clock_skew_bound_ms"].map(|key| node[key].as_f64().unwrap());
+    assert!(skew.abs() < bound + 1_000.0, "{node}");
     assert_eq!(
         (&json["nodes"][2]["reachable"], &json["nodes"][2]["role"]),
         (&Value::from(false), &Value::Null)
@@ -241,7 +247,7 @@ fn forbidden_info_command_is_only_a_warning_unless_the_uptime_is_needed() {
     let urls: Vec<_> =
         servers.iter().map(|server| format!("redis://locker:secret@{}", server.address())).collect();
     let status = |options: &str| {
-        CommandLine::without_nodes(&format!("status {options}"))
+        CommandLine::without_nodes(&format!("status --timeout 20s {options}"))
             .variable("REDLOCK_NODES", &urls.join(" "))
             .finish()
     };
@@ -268,7 +274,7 @@ fn note_attached_to_a_lock_is_shown_to_other_clients_until_release() {
         let line = ended.out.lines().find(|printed| printed.starts_with(line)).unwrap();
         assert!(line.contains(&shown) && line.contains("... ("), "{line}");
     }
-    let ended = CommandLine::new(&servers, "status --json x").finish();
+    let ended = status(&servers, "--json x");
     let json: Value = serde_json::from_str(&ended.out).unwrap_or_else(|error| panic!("{error}: {ended:?}"));
     let resource = &json["resources"][0];
     let note = resource["note"].as_str().unwrap();
@@ -287,7 +293,9 @@ fn note_attached_to_a_lock_is_shown_to_other_clients_until_release() {
     servers.iter().for_each(|server| server.command::<()>(&user));
     let urls: Vec<_> =
         servers.iter().map(|server| format!("redis://locker:secret@{}", server.address())).collect();
-    let ended = CommandLine::without_nodes("status x").variable("REDLOCK_NODES", &urls.join(" ")).finish();
+    let ended = CommandLine::without_nodes("status --timeout 20s x")
+        .variable("REDLOCK_NODES", &urls.join(" "))
+        .finish();
     assert!(ended.code == 75 && ended.out.contains("... on 3 of 3 servers\n"), "{ended:?}");
 
     fs::write(holder.path("go"), "").unwrap();

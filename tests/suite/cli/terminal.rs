@@ -58,7 +58,7 @@ fn ctrl_c_and_ctrl_backslash_end_a_command_suspended_on_terminal_input() {
 #[test]
 fn command_suspended_on_terminal_input_is_stopped_after_one_ttl() {
     let servers = Server::start_some(3);
-    let line = CommandLine::new(&servers, "run --ttl 4s x").arguments(["--", "cat"]);
+    let line = CommandLine::new(&servers, "run --ttl 4s --kill-after 100ms x").arguments(["--", "cat"]);
     let mut terminal = Terminal::start(line);
     terminal.wait_until_command_is_suspended();
     let ended = terminal.process.wait();

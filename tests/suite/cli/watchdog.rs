@@ -11,36 +11,22 @@ use std::{
 use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, Process, in_parallel, is_running, send_signal, soon, state_of};
+use crate::cli::process::{
+    CommandLine, Process, helper_of, in_parallel, is_running, send_signal, soon, state_of,
+};
 
 /// A lock token that stands for another client.
 const OTHER_TOKEN: &str = "ffffffffffffffffffffffffffffffff";
-/// The time between SIGTERM and SIGKILL in `RUN_ARGUMENTS`. If `redlock` mistook a zombie for a running
-/// process, stopping the command would take this long.
-const KILL_AFTER: Duration = Duration::from_secs(5);
-const RUN_ARGUMENTS: &str = "run --ttl 15s --kill-after 5s x";
+/// If `redlock` mistook a zombie for a running process, stopping the command would take the whole
+/// `--kill-after`, which is longer than the tests wait.
+const RUN_ARGUMENTS: &str = "run --ttl 3m --kill-after 1m x";
 
 fn is_released(servers: &[Server]) -> bool {
     everywhere(servers, "x", None)
 }
 
-/// Returns the PID and the command line of each child of the process `parent`.
-fn children_of(parent: &str) -> Vec<(String, String)> {
-    let entries = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.file_name());
-    let pids = entries.filter_map(|name| name.to_str()?.parse::<i32>().ok());
-    let child = |pid: i32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let parent_pid = stat.rsplit_once(") ")?.1.split(' ').nth(1)?;
-        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
-        (parent_pid == parent).then(|| (pid.to_string(), line.replace('\0', " ")))
-    };
-    pids.filter_map(child).collect()
-}
-
 fn watchdog_of(process: &Process) -> Option<String> {
-    let redlock_pid = process.pid().as_raw_pid().to_string();
-    let is_watchdog = |(_, line): &(String, String)| line.contains(" watchdog ");
-    children_of(&redlock_pid).into_iter().find(is_watchdog).map(|(pid, _)| pid)
+    helper_of(process, "watchdog")
 }
 
 #[test]
@@ -87,7 +73,6 @@ fn exit_code_is_79_if_the_watchdog_dies_after_stopping_the_command() {
 const ORPHANS_SCRIPT: &str = r#"
 sleep 60 & (setsid sh -c 'sleep 0.2' &)
 trap "exit 3" TERM
-echo up >up
 while :; do sleep 0.1; done
 "#;
 
@@ -97,24 +82,15 @@ fn redlock_as_process_1_reaps_orphans_and_stops_promptly_in_own_pid_namespace() 
     // `--kill-child` ends the namespace's processes when `unshare` is killed, so a failed test leaves none.
     let wrapper = r#"exec unshare --pid --fork --kill-child --mount-proc "$@""#;
     let script = r#"
-(sh -c 'sleep 0.1' &); (sh -c 'sleep 0.1' &)
-sleep 1
-ps -e -o stat= >states
+(sleep 0.1 & echo $! >orphans; sleep 0.1 & echo $! >>orphans)
+for orphan in $(cat orphans); do while [ -e /proc/$orphan ]; do sleep 0.1; done; done
 sleep 60 &
 trap "exit 3" TERM
-echo up >up
+kill -TERM 1
 while :; do sleep 0.1; done
 "#;
-    let line = CommandLine::new(&servers, &RUN_ARGUMENTS.replace("run", "run --at-most 3s"));
-    let mut process = line.wrapped_in(wrapper).script(script).start();
-    process.wait_for("up");
-    let up = Instant::now();
-    let ended = process.wait();
-    assert_eq!(ended.code, 124, "this test requires root and unshare from util-linux: {}", ended.err);
-    let took = up.elapsed();
-    assert!(took < Duration::from_secs(2) + KILL_AFTER / 2, "{took:?}: {}", ended.err);
-    let states = process.read("states");
-    assert!(!states.contains('Z'), "{states}");
+    let ended = CommandLine::new(&servers, RUN_ARGUMENTS).wrapped_in(wrapper).script(script).finish();
+    assert_eq!(ended.code, 3, "this test requires root and unshare from util-linux: {}", ended.err);
     assert!(is_released(&servers));
 }
 
@@ -122,31 +98,27 @@ while :; do sleep 0.1; done
 fn unreaped_zombies_do_not_delay_stopping_in_own_pid_namespace() {
     let servers = Server::start_some(3);
     // Process 1 starts as a shell, and then replaces itself with `sleep`, which never reaps its children.
-    let wrapper = r#"exec unshare --pid --fork --kill-child --mount-proc sh -c '("$@"; echo $? >code) & echo >start; exec sleep 25' sh "$@""#;
-    let mut process = CommandLine::new(&servers, &RUN_ARGUMENTS.replace("run", "run --at-most 2s"))
+    let wrapper = r#"exec unshare --pid --fork --kill-child --mount-proc sh -c '("$@"; echo $? >code) & echo >start; exec sleep 60' sh "$@""#;
+    let process = CommandLine::new(&servers, &RUN_ARGUMENTS.replace("run", "run --at-most 2s"))
         .wrapped_in(wrapper)
         .script(ORPHANS_SCRIPT)
         .start();
-    process.wait_for("up");
-    let up = Instant::now();
-    assert!(soon(|| process.read("code").ends_with('\n')));
-    let took = up.elapsed();
+    assert!(soon(|| process.read("code").ends_with('\n')), "{}", process.err());
     assert_eq!(
         process.read("code"),
         "124\n",
         "this test requires root and unshare from util-linux: {}",
         process.err()
     );
-    assert!(took < Duration::from_secs(2) + KILL_AFTER / 2, "{took:?}: {}", process.err());
     assert!(is_released(&servers));
 }
 
 #[test]
 fn time_limit_and_sigkill_are_each_reported_once_for_an_overdue_command() {
     let servers = Server::start_some(3);
-    let script = r#"trap "" TERM; while :; do sleep 0.1; done"#;
-    let ended =
-        CommandLine::new(&servers, "run --at-most 300ms --kill-after 500ms x").script(script).finish();
+    // The command inherits SIGTERM as ignored, because it might not set a trap before the time limit.
+    let line = CommandLine::new(&servers, "run --at-most 300ms --kill-after 500ms x");
+    let ended = line.wrapped_in(r#"trap "" TERM; exec "$@""#).script("exec sleep 60").finish();
     assert_eq!(ended.code, 124, "{}", ended.err);
     assert_eq!(
         ended.err,

@@ -3,16 +3,19 @@
 
 use std::{
     collections::HashMap,
+    future::poll_fn,
+    pin::pin,
     sync::{
-        Mutex,
+        LazyLock, Mutex,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use redlock_redis_rs::{Error, Inspect, KeyState, LockBackend, RedisBackend, UnlockOutcome, async_trait};
-use redlock_tests::harness::server::{Server, eventually};
+use redlock_tests::harness::server::Server;
 use rslock::{Lock, LockManager};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::interop::{Harness, OtherClient, SOON, TTL, acquire_ours, interop_tests};
 
@@ -24,7 +27,7 @@ struct Rslock {
 
 impl Rslock {
     async fn connect(servers: &[Server]) -> Self {
-        Self { manager: manager(servers), held: Mutex::default(), next_id: AtomicU64::new(0) }
+        Self { manager: manager(servers).await, held: Mutex::default(), next_id: AtomicU64::new(0) }
     }
 }
 
@@ -34,11 +37,11 @@ impl OtherClient for Rslock {
     async fn lock(&self, resources: &[&str], ttl: Duration) -> Option<u64> {
         let mut locks = Vec::new();
         for name in resources {
-            match self.manager.lock(*name, ttl).await {
+            match without_timeouts(self.manager.lock(*name, ttl)).await {
                 Ok(lock) => locks.push(lock),
                 Err(_) => {
                     for lock in locks {
-                        self.manager.unlock(&lock).await;
+                        without_timeouts(self.manager.unlock(&lock)).await;
                     }
                     return None;
                 }
@@ -53,7 +56,7 @@ impl OtherClient for Rslock {
         let locks = self.held.lock().unwrap().remove(&lock).unwrap();
         let mut extended = Vec::new();
         for lock in &locks {
-            if let Ok(lock) = self.manager.extend(lock, ttl).await {
+            if let Ok(lock) = without_timeouts(self.manager.extend(lock, ttl)).await {
                 extended.push(lock);
             }
         }
@@ -65,7 +68,7 @@ impl OtherClient for Rslock {
     async fn unlock(&self, lock: u64) {
         let locks = self.held.lock().unwrap().remove(&lock).unwrap();
         for lock in locks {
-            self.manager.unlock(&lock).await;
+            without_timeouts(self.manager.unlock(&lock)).await;
         }
     }
 }
@@ -76,15 +79,15 @@ interop_tests!(Rslock::connect);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rslock_joins_multiple_names_into_one_key() {
     let harness = Harness::start();
-    let theirs = manager(&harness.servers);
-    let held = theirs.lock(&["a", "b"][..], TTL).await.unwrap();
+    let theirs = manager(&harness.servers).await;
+    let held = without_timeouts(theirs.lock(&["a", "b"][..], TTL)).await.unwrap();
 
     let separate_keys = harness.ours().try_lock(["a", "b"], TTL).await.unwrap();
     let refused = harness.ours().try_lock("ab", TTL).await.unwrap_err();
     assert!(matches!(refused, Error::Contended(_)), "{refused}");
     assert_eq!(separate_keys.unlock().await.unwrap(), UnlockOutcome::Released);
 
-    theirs.unlock(&held).await;
+    without_timeouts(theirs.unlock(&held)).await;
     assert_eq!(acquire_ours(&harness.ours(), "ab").await.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
@@ -92,8 +95,8 @@ async fn rslock_joins_multiple_names_into_one_key() {
 async fn rslock_waits_for_our_lock_and_acquires_it_after_release() {
     let harness = Harness::start();
     let lock = harness.ours().lock("a", TTL).await.unwrap();
-    let theirs = manager(&harness.servers);
-    let waiting = tokio::spawn(async move { theirs.acquire("a", TTL).await });
+    let theirs = manager(&harness.servers).await;
+    let waiting = tokio::spawn(async move { without_timeouts(theirs.acquire("a", TTL)).await });
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert!(!waiting.is_finished(), "rslock did not wait for the lock");
 
@@ -102,7 +105,7 @@ async fn rslock_waits_for_our_lock_and_acquires_it_after_release() {
     let guard = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < SOON, "{:?}", start.elapsed());
     assert!(matches!(harness.ours().try_lock("a", TTL).await.unwrap_err(), Error::Contended(_)));
-    guard.release().await;
+    without_timeouts(guard.release()).await;
     assert!(harness.wait_for_no_other_value("a", None).await);
 }
 
@@ -113,8 +116,8 @@ async fn our_lock_is_released_on_drop_but_an_rslock_lock_is_not() {
     drop(ours.lock("a", TTL).await.unwrap());
     assert!(harness.wait_for_no_other_value("a", None).await);
 
-    let theirs = manager(&harness.servers);
-    drop(theirs.acquire("a", TTL).await.unwrap());
+    let theirs = manager(&harness.servers).await;
+    drop(without_timeouts(theirs.acquire("a", TTL)).await.unwrap());
     let refused = ours.try_lock("a", TTL).await.unwrap_err();
     assert!(matches!(refused, Error::Contended(_)), "{refused}");
 }
@@ -122,17 +125,39 @@ async fn our_lock_is_released_on_drop_but_an_rslock_lock_is_not() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn inspect_method_reads_binary_lock_tokens_written_by_rslock() {
     let servers = Server::start_some(3);
-    let held = manager(&servers).lock("a", TTL).await.unwrap();
-    assert!(eventually(SOON, || servers.iter().all(|server| server.calls("set") > 0)).await);
+    let theirs = manager(&servers).await;
+    let held = without_timeouts(theirs.lock("a", TTL)).await.unwrap();
     let node = RedisBackend::open(servers[0].url()).unwrap();
     let states = node.inspect(Inspect::new(&"a".into(), SOON)).await.unwrap();
     let [state @ KeyState::Held { remaining, .. }] = &states[..] else { panic!("{states:?}") };
     assert_eq!(state, &KeyState::held(&held.val, *remaining));
 }
 
-fn manager(servers: &[Server]) -> LockManager {
+/// Returns an `rslock` manager that has connected to all `servers`.
+async fn manager(servers: &[Server]) -> LockManager {
     let mut manager = LockManager::new(servers.iter().map(Server::url).collect());
     // The retry count of `rslock` includes the first attempt, so 1 means no retries.
     manager.set_retry(1, Duration::from_millis(20));
+    let start = Instant::now();
+    for name in (0..).map(|number| format!("warm-up:{number}")) {
+        let _ = manager.lock(&*name, TTL).await;
+        if servers.iter().all(|server| server.ttl(&name).is_some()) {
+            break;
+        }
+        assert!(start.elapsed() < SOON, "rslock did not connect");
+    }
     manager
+}
+
+/// Runs a `call` of a connected manager with the timers of an idle runtime, which never fire. `rslock` has no
+/// option for the response timeout of redis-rs, and a busy machine can exceed the default of half a second.
+async fn without_timeouts<T>(call: impl Future<Output = T>) -> T {
+    static IDLE: LazyLock<Runtime> =
+        LazyLock::new(|| Builder::new_current_thread().enable_time().build().unwrap());
+    let mut call = pin!(call);
+    let call = poll_fn(|context| {
+        let _timers = IDLE.enter();
+        call.as_mut().poll(context)
+    });
+    tokio::time::timeout(TTL, call).await.expect("rslock hangs")
 }

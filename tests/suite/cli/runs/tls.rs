@@ -87,22 +87,24 @@ fn client_certificate_is_sent_and_bad_tls_options_are_explained() {
         let nodes = addresses.iter().map(|address| format!("{scheme}{address}"));
         nodes.collect::<Vec<_>>().join(",")
     };
-    let run = |options: &str, scheme: &str| {
-        let line =
-            CommandLine::without_nodes(&format!("run {options} x")).variable("REDLOCK_NODES", &nodes(scheme));
-        line.script("echo ran").finish()
+    // Replace the system's CAs with one unrelated CA, because every connection parses all of them.
+    let system = TempDir::new().unwrap();
+    write_certificates(system.path());
+    let line = |arguments: &str, scheme: &str| {
+        CommandLine::without_nodes(arguments)
+            .variable("REDLOCK_NODES", &nodes(scheme))
+            .variable("SSL_CERT_FILE", &files(&system)[0])
+            .variable("SSL_CERT_DIR", system.path().to_str().unwrap())
     };
+    let run =
+        |options: &str, scheme: &str| line(&format!("run {options} x"), scheme).script("echo ran").finish();
     let tls_options = format!("--cacert {ca} --cert {cert} --key {key}");
     let ended = run(&tls_options, "rediss://");
     // Standard error is not compared, because `redlock` warns if a slow server has not replied yet.
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
     assert!(servers.iter().filter(|server| server.calls("set") + server.calls("eval") > 0).count() >= 2);
-    let status = || {
-        CommandLine::without_nodes(&format!("status {tls_options}"))
-            .variable("REDLOCK_NODES", &nodes("rediss://"))
-    };
-    // Retry, because on a busy machine connecting may take longer than the default timeout of `status`.
-    assert!(soon(|| status().finish().code == 0));
+    let ended = line(&format!("status --timeout 20s {tls_options}"), "rediss://").finish();
+    assert_eq!(ended.code, 0, "{ended:?}");
 
     let encrypted = folder.path().join("encrypted.key").to_str().unwrap().to_owned();
     fs::write(&encrypted, ENCRYPTED_KEY).unwrap();
