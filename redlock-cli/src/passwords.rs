@@ -35,7 +35,8 @@ pub(crate) fn hide_in_json(json: &mut Value) {
 /// message must not repeat a whole command line with such a word, because [`hide`] recognizes only the
 /// passwords that are in one piece.
 pub(crate) fn may_be_in(word: &str) -> bool {
-    ["@", "pass=", "password="].iter().any(|sign| word.to_lowercase().contains(sign))
+    let mut parameters = word.split(['?', '&']).skip(1).filter_map(|parameter| parameter.split_once('='));
+    word.contains('@') || word.contains("pass=") || parameters.any(|(name, _)| is_password_parameter(name))
 }
 
 /// One way in which a message can spell a login or a password.
@@ -61,7 +62,7 @@ fn secrets_in(word: &str) -> Vec<Secret> {
         }
         for (start, _) in url.match_indices(['?', '&']) {
             let Some((key, rest)) = url[start..].split_once('=') else { continue };
-            if PASSWORD_PARAMETERS.iter().any(|name| key[1..].eq_ignore_ascii_case(name)) {
+            if is_password_parameter(&key[1..]) {
                 let values = spellings(rest.split('&').next().unwrap_or_default());
                 secrets.extend(values.map(|value| Secret { label: format!("{key}="), value, min_len: 1 }));
             }
@@ -115,8 +116,10 @@ impl Secret {
     }
 }
 
-/// The query parameters that contain a password in a Redis or PostgreSQL URL.
-const PASSWORD_PARAMETERS: [&str; 4] = ["pass", "password", "sentinelPassword", "sslpassword"];
+/// Returns whether the query parameter `name` contains a password in a Redis or PostgreSQL URL.
+fn is_password_parameter(name: &str) -> bool {
+    ["pass", "password", "sentinelpassword", "sslpassword"].contains(&name.to_lowercase().as_str())
+}
 
 #[cfg(test)]
 mod tests {
