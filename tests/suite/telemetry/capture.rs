@@ -188,7 +188,9 @@ impl Subscriber for DisableCallsiteCache {
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
-        unreachable!("this subscriber enables no spans")
+        // Before this subscriber is installed, another test's subscriber can cache that a span is enabled. A
+        // thread that reads the cache just before the installation then creates its span here.
+        span::Id::from_u64(1)
     }
 
     fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
