@@ -1,7 +1,7 @@
 //! Tests that a flapping server (a server that keeps going down and coming back) does not cause a flood of
 //! connections, requests or log lines. Several tasks acquire and release locks on three real servers, each
 //! behind a proxy. The first server's proxy refuses connections every other second. The tests then compare
-//! the load on that server with the load on a healthy server.
+//! the load on that server with the number of locks.
 
 use std::{
     thread,
@@ -22,8 +22,10 @@ struct Flapping {
     locks: u64,
     /// The number of connections to the flapping server and to a healthy server, in that order.
     connections: [usize; 2],
-    /// The number of commands executed by the flapping server and by a healthy server, in that order.
-    commands: [f64; 2],
+    /// The number of acquire requests that the flapping server executed.
+    acquires: u64,
+    /// The number of release requests that the flapping server executed, plus a few extensions.
+    releases: u64,
     /// The lines that were logged at the level info or above.
     lines: Vec<String>,
 }
@@ -77,7 +79,10 @@ impl Flapping {
             seconds,
             locks,
             connections: [0, 1].map(|node: usize| proxies[node].connections()),
-            commands: [0, 1].map(|node: usize| servers[node].info("stats", "total_commands_processed")),
+            // An acquire runs one `SET`, and a release one `GET`. The total number of commands depends on
+            // timing, because each acquire that waited for a connection may also probe the server.
+            acquires: servers[0].calls("set"),
+            releases: servers[0].calls("get"),
             lines: capture.info_log(),
         }
     }
@@ -85,17 +90,19 @@ impl Flapping {
     /// Asserts that the tasks made progress, and that the flapping caused few connections, commands and log
     /// lines.
     fn check(&self) {
-        let Self { seconds, locks, connections, commands, lines } = self;
+        let Self { seconds, locks, connections, acquires, releases, lines } = self;
         assert!(*locks > 20 * seconds, "{self:?}");
         assert!(connections[0] as u64 >= seconds / 4, "the client reconnected too rarely: {self:?}");
         assert!(connections[0] as u64 <= 2 * seconds + 4, "over two connections a second: {self:?}");
         // A healthy server needs two connections: one for requests and one for release notifications. On a
         // busy machine, either connection can stall and be replaced, so allow four.
         assert!(connections[1] <= 4, "too many connections to a healthy server: {self:?}");
-        // Allow for retries. Whenever a connection closes, each task may resend its request, and the server
-        // counts up to six commands for the request's script.
-        let resent = (connections[0] * TASKS * 6) as f64;
-        assert!(commands[0] < commands[1] + resent, "the flapping server got too many commands: {self:?}");
+        // Whenever a connection closes, each task may resend the acquire request of its current lock.
+        let resent = (connections[0] * TASKS) as u64;
+        assert!(*acquires <= locks + resent, "the flapping server got too many acquires: {self:?}");
+        // A release is repeated if its reply is lost. The tasks do not wait for the flapping server, so any
+        // number of releases can be in flight when its connection closes.
+        assert!(*releases <= 2 * locks, "the flapping server got too many releases: {self:?}");
         assert!(lines.len() as u64 <= 2 * (seconds / 60 + 1), "{self:?}");
         assert!(lines.iter().any(|line| line == "WARN node unhealthy"), "{self:?}");
     }
