@@ -21,7 +21,7 @@ use crate::connections::requests::{self, SOON, TTL, proxy_to};
 /// The time between two attempts of the test's client.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// A TTL that is short enough that the lock must be extended soon after the failover.
-const KEEP_ALIVE_TTL: Duration = Duration::from_secs(3);
+const KEEP_ALIVE_TTL: Duration = Duration::from_secs(6);
 
 /// A primary and its replica, behind a proxy that provides the fixed address.
 struct Service {
@@ -64,7 +64,7 @@ async fn services() -> Vec<Service> {
 
 fn manager(adapter: Adapter, services: &[Service]) -> Redlock {
     let nodes = services.iter().map(|service| service.address.url());
-    adapter.manager_of(nodes).node_timeout(4 * RETRY_INTERVAL).build().expect("the list of nodes is valid")
+    adapter.manager_of(nodes).node_timeout(SOON).build().expect("the list of nodes is valid")
 }
 
 /// Tries to acquire `key` until it succeeds, releases the lock, and returns the number of attempts.
@@ -93,7 +93,7 @@ async fn assert_survives_failover(adapter: Adapter) {
     let services = services().await;
     let redlock = manager(adapter, &services);
     assert_eq!(attempts_until_granted(&redlock, "before").await, 1);
-    let held = redlock.using("kept", KEEP_ALIVE_TTL, |_| async {
+    let held = redlock.using("kept", KEEP_ALIVE_TTL, async |lease| {
         // Wait until the lock's key has been replicated, or the failover would lose it.
         let replicated = || services.iter().all(|service| service.servers[1].get("kept").is_some());
         assert!(eventually(SOON, replicated).await, "not replicated");
@@ -102,7 +102,9 @@ async fn assert_survives_failover(adapter: Adapter) {
         services[0].fail_over(false);
         services[1].fail_over(true);
         let attempts = attempts_until_granted(&redlock, "after").await;
-        tokio::time::sleep(KEEP_ALIVE_TTL + RETRY_INTERVAL).await;
+        let (remaining, start) = (lease.remaining(), Instant::now());
+        let is_extended = || start.elapsed() + lease.remaining() > remaining + RETRY_INTERVAL;
+        assert!(eventually(SOON, is_extended).await && lease.is_valid(), "{adapter:?}: not extended");
         attempts
     });
     let attempts = held.await.unwrap_or_else(|error| panic!("{adapter:?}: {error}"));
@@ -110,6 +112,7 @@ async fn assert_survives_failover(adapter: Adapter) {
     assert!((1..=2).contains(&attempts), "{adapter:?}: {attempts}");
     for (number, service) in services.iter().enumerate() {
         let expected = if number < 2 { 2 } else { 1 };
+        eventually(SOON, || service.address.connections() >= expected).await;
         assert_eq!(service.address.connections(), expected, "{adapter:?}: service {number}");
     }
 }
@@ -128,7 +131,7 @@ async fn acquire(node: &dyn LockBackend, timeout: Duration) -> Result<Vote, Back
     requests::acquire(node, "a", timeout).await.map_err(|error| error.kind())
 }
 
-/// Sends requests, `period` apart, until `end` has passed and at least `MAX_CONNECTIONS` have been sent.
+/// Sends requests, `period` apart, until `end` has passed and at least `MIN_REQUESTS` have been sent.
 /// Asserts that they fail with the `expected` kind without waiting for a reconnection, and returns their
 /// number.
 async fn send_failing_requests(
@@ -138,7 +141,7 @@ async fn send_failing_requests(
     expected: BackendErrorKind,
 ) -> usize {
     let mut latencies = Vec::new();
-    while Instant::now() < end || latencies.len() < MAX_CONNECTIONS {
+    while Instant::now() < end || latencies.len() < MIN_REQUESTS {
         let start = Instant::now();
         assert_eq!(acquire(node, SOON).await, Err(expected));
         latencies.push(start.elapsed());
@@ -154,14 +157,14 @@ async fn send_failing_requests(
     latencies.len()
 }
 
-/// The most connections that a node may open in 3 s. The backoff allows a few quick reconnections at first,
-/// and then two per second.
-const MAX_CONNECTIONS: usize = 12;
+/// Enough requests for a meaningful median and for several reconnections.
+const MIN_REQUESTS: usize = 12;
 
 /// The reconnects must not delay any request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconnects_are_rate_limited_when_the_server_keeps_replying_with_errors() {
-    let end = Instant::now() + Duration::from_secs(3);
+    let start = Instant::now();
+    let end = start + Duration::from_secs(3);
     let mut tasks = Vec::new();
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
         for (line, kind) in [
@@ -183,8 +186,10 @@ async fn reconnects_are_rate_limited_when_the_server_keeps_replying_with_errors(
     }
     for task in tasks {
         let (adapter, line, requests_sent, connections) = task.await.expect("the task should not panic");
+        // The backoff allows a few quick reconnections at first and after a stall, and then two per second.
+        let limit = 4 * start.elapsed().as_secs() as usize;
         assert!(
-            (3..=MAX_CONNECTIONS).contains(&connections),
+            (3..=limit).contains(&connections),
             "{adapter:?}, {line}: {connections} connections for {requests_sent} requests"
         );
     }

@@ -129,7 +129,7 @@ async fn first_attempt_succeeds_after_the_server_restarted_while_the_client_was_
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {
     let mut server = Server::start();
-    let redlock = adapter.manager([&server]).build().unwrap();
+    let redlock = adapter.manager([&server]).node_timeout(SOON).build().unwrap();
     for _ in 0..3 {
         let tasks = (0..20).map(|number| {
             let redlock = redlock.clone();

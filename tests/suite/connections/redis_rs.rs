@@ -10,7 +10,7 @@ use std::{
 use redlock_redis_rs::{
     AcquireReply, BackendErrorKind, Error, LockBackend, RedisBackend, UnlockOutcome,
     redis::{
-        Client,
+        AsyncConnectionConfig, Client,
         aio::{ConnectionManager, ConnectionManagerConfig},
     },
 };
@@ -22,8 +22,12 @@ use crate::connections::requests::{
 };
 
 /// Returns a `ConnectionManager` that connects on first use and does not retry a failed connection attempt.
+/// It has no timeouts of its own, because a busy machine can exceed the defaults of redis-rs.
 fn lazy_manager(server: &Server) -> ConnectionManager {
-    let config = ConnectionManagerConfig::new().set_number_of_retries(0);
+    let config = ConnectionManagerConfig::new()
+        .set_number_of_retries(0)
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
     ConnectionManager::new_lazy_with_config(server.client(), config)
         .expect("a lazy manager does not connect yet")
 }
@@ -119,7 +123,9 @@ async fn request_timeout_applies_to_caller_managed_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_timeout_overrides_the_default_timeout_of_a_multiplexed_connection() {
     let server = Server::start();
-    let node = RedisBackend::new(server.client().get_multiplexed_async_connection().await.unwrap());
+    let config = AsyncConnectionConfig::new().set_connection_timeout(None);
+    let connection = server.client().get_multiplexed_async_connection_with_config(&config).await;
+    let node = RedisBackend::new(connection.unwrap());
     assert_eq!(acquire(&node, "a", SOON).await.unwrap(), AcquireReply::Granted);
     // Pause the server for longer than the default response timeout of redis-rs, which is 500 ms.
     server.command::<()>(&["CLIENT", "PAUSE", "900", "ALL"]);

@@ -152,7 +152,7 @@ fn cli_and_smol_work_through_a_proxy_that_lacks_the_client_and_info_commands() {
         Vote::Granted
     );
 
-    let line = CommandLine::without_nodes("run x")
+    let line = CommandLine::without_nodes("run --ttl 1m x")
         .variable("REDLOCK_NODES", &url_with_password_and_database(&server));
     let output = line.script("true").finish();
     assert_eq!((output.code, output.err.as_str()), (0, ""));

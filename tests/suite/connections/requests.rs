@@ -79,7 +79,11 @@ pub(crate) async fn assert_single_node_works(node: impl LockBackend, server: &Se
 }
 
 pub(crate) fn manager_of<B: LockBackend>(nodes: impl IntoIterator<Item = B>) -> Redlock {
-    Redlock::builder(TokioRuntime::current()).nodes(nodes).build().expect("the list of nodes is valid")
+    Redlock::builder(TokioRuntime::current())
+        .nodes(nodes)
+        .node_timeout(SOON)
+        .build()
+        .expect("the list of nodes is valid")
 }
 
 /// Starts a proxy in front of `server`. This uses a separate thread because the proxy blocks on its own tokio

@@ -7,7 +7,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join_all;
 use redlock_redis_rs::{
     Acquire, AcquireReply, BackendError, BackendErrorKind, LockBackend, RedisBackend, Redlock, Token,
     TokioRuntime, UnlockOutcome,
@@ -21,8 +20,9 @@ use redlock_redis_rs::{
 use redlock_tests::{
     harness::cluster::Cluster,
     harness::proxy::{AfterDrop, Proxy},
-    harness::server::Server,
+    harness::server::{Server, eventually},
 };
+use rstest::rstest;
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ async fn assert_no_retransmission(proxies: &[Proxy], node: &(impl LockBackend + 
     }
 }
 
-/// Sends an unrelated `GET` on `connection` every 50 ms until the task is aborted.
+/// Sends an unrelated `GET` on `connection` every 50 ms until the runtime shuts down.
 async fn send_background_traffic(mut connection: ClusterConnection) {
     loop {
         let _: RedisResult<Option<String>> =
@@ -90,13 +90,16 @@ fn dropped_replies(proxies: &[Proxy]) -> usize {
 
 /// Also checks resent extensions and releases. A resent release reports `NotHeld`, because the first copy has
 /// already deleted the key.
+#[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acquire_resent_by_a_cluster_client_succeeds_without_extending_the_ttl() {
-    join_all([None, Some(3)].map(async |retries| {
-        let (cluster, proxies) = Cluster::start_behind_proxies(3, &[]);
+async fn acquire_resent_by_a_cluster_client_succeeds_without_extending_the_ttl(
+    #[values(None, Some(3))] retries: Option<u32>,
+) {
+    let (cluster, proxies) = Cluster::start_behind_proxies(3, &[]);
+    let connect = async |response_timeout| {
         let client =
-            ClusterClientBuilder::new(proxies.iter().map(Proxy::url)).response_timeout(RESPONSE_TIMEOUT);
-        let client = client.overall_response_timeout(None);
+            ClusterClientBuilder::new(proxies.iter().map(Proxy::url)).response_timeout(response_timeout);
+        let client = client.connection_timeout(SOON).overall_response_timeout(None);
         let client = match retries {
             None => client,
             Some(retries) => client.retries(retries),
@@ -104,59 +107,57 @@ async fn acquire_resent_by_a_cluster_client_succeeds_without_extending_the_ttl()
         let connection = client.build().unwrap().get_async_connection().await.unwrap();
         let redlock = manager_of(RedisBackend::new(connection.clone()));
         // The Cluster client only resends a command when some other command is sent, so keep it busy.
-        let background_traffic = tokio::spawn(send_background_traffic(connection));
+        tokio::spawn(send_background_traffic(connection));
         redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
+        redlock
+    };
 
-        // First case: the reply arrives after the response timeout, so the Cluster client resends the
-        // command.
-        let before = sent(&proxies, "EVAL");
-        let start = Instant::now();
-        proxies.iter().for_each(|proxy| proxy.delay_replies(3 * RESPONSE_TIMEOUT / 2));
-        let attempt = tokio::spawn(redlock.try_lock("a", TTL).into_future());
-        tokio::time::sleep(RESPONSE_TIMEOUT).await;
-        proxies.iter().for_each(|proxy| proxy.delay_replies(Duration::ZERO));
-        let lock = attempt.await.unwrap().expect("the resent acquire should recognize its own key");
-        assert!(start.elapsed() >= RESPONSE_TIMEOUT, "{:?}", start.elapsed());
-        assert!(sent(&proxies, "EVAL") > before + 1, "the command was not resent");
-        assert_eq!(cluster.get("a").as_deref(), Some(lock.token().as_str()));
-        let remaining_ttl = cluster.servers[cluster.owner("a")].ttl("a").unwrap();
-        assert!(
-            remaining_ttl <= TTL - RESPONSE_TIMEOUT / 2,
-            "extended by the retransmission: {remaining_ttl:?}"
-        );
-        assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
+    // First case: the reply arrives after the response timeout, so the Cluster client resends the
+    // command.
+    let redlock = connect(RESPONSE_TIMEOUT).await;
+    let before = sent(&proxies, "EVAL");
+    let start = Instant::now();
+    proxies.iter().for_each(|proxy| proxy.delay_replies(3 * RESPONSE_TIMEOUT / 2));
+    let attempt = tokio::spawn(redlock.try_lock("a", TTL).into_future());
+    assert!(eventually(SOON, || cluster.get("a").is_some()).await);
+    tokio::time::sleep(RESPONSE_TIMEOUT).await;
+    proxies.iter().for_each(|proxy| proxy.delay_replies(Duration::ZERO));
+    let lock = attempt.await.unwrap().expect("the resent acquire should recognize its own key");
+    assert!(start.elapsed() >= RESPONSE_TIMEOUT, "{:?}", start.elapsed());
+    assert!(sent(&proxies, "EVAL") > before + 1, "the command was not resent");
+    assert_eq!(cluster.get("a").as_deref(), Some(lock.token().as_str()));
+    let remaining_ttl = cluster.servers[cluster.owner("a")].ttl("a").unwrap();
+    assert!(remaining_ttl <= TTL - RESPONSE_TIMEOUT / 2, "extended by the retransmission: {remaining_ttl:?}");
+    lock.unlock().await.unwrap();
 
-        // Second case: the connection breaks before the reply arrives. The server has already run the
-        // command, so the resent copy sees the key as the first copy left it.
-        let owner = &proxies[cluster.owner("a")..][..1];
-        drop_next_reply(owner, "EVAL");
-        let before = sent(owner, "EVAL");
-        let mut lock =
-            redlock.try_lock("a", TTL).await.expect("the resent acquire should recognize its own key");
-        drop_next_reply(owner, "PEXPIRE");
-        lock.extend(2 * TTL).await.expect("the resent extension should succeed");
-        drop_next_reply(owner, "DEL");
-        assert_eq!(
-            lock.unlock().await.unwrap(),
-            UnlockOutcome::NotHeld,
-            "the resent release should find no key"
-        );
-        assert_eq!(
-            (dropped_replies(owner), sent(owner, "EVAL")),
-            (3, before + 6),
-            "each command should be sent twice"
-        );
-        assert_eq!(cluster.get("a"), None);
-        background_traffic.abort();
-    }))
-    .await;
+    // Second case: the connection breaks before the reply arrives. The server has already run the
+    // command, so the resent copy sees the key as the first copy left it. A long response timeout
+    // rules out further copies.
+    let redlock = connect(NODE_TIMEOUT).await;
+    let owner = &proxies[cluster.owner("a")..][..1];
+    drop_next_reply(owner, "EVAL");
+    let before = sent(owner, "EVAL");
+    let mut lock = redlock.try_lock("a", TTL).await.expect("the resent acquire should recognize its own key");
+    drop_next_reply(owner, "PEXPIRE");
+    lock.extend(2 * TTL).await.expect("the resent extension should succeed");
+    drop_next_reply(owner, "DEL");
+    assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld, "the resent release should find no key");
+    assert_eq!(
+        (dropped_replies(owner), sent(owner, "EVAL")),
+        (3, before + 6),
+        "each command should be sent twice"
+    );
+    assert_eq!(cluster.get("a"), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn standalone_node_does_not_resend_after_a_lost_reply() {
     let server = Server::start();
     let proxy = Proxy::to(&server);
-    let config = ConnectionManagerConfig::new().set_number_of_retries(0);
+    let config = ConnectionManagerConfig::new()
+        .set_number_of_retries(0)
+        .set_connection_timeout(None)
+        .set_response_timeout(None);
     let client = Client::open(proxy.url()).unwrap();
     let managed = ConnectionManager::new_lazy_with_config(client, config).unwrap();
     let nodes: [Box<dyn LockBackend>; 2] =

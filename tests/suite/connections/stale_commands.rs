@@ -22,7 +22,8 @@ use rstest::rstest;
 
 use crate::connections::{
     requests::{
-        MAX_DELAY, SHORT, SOON, TTL, acquire, assert_acquire_fails, assert_locking_works, proxy_to, token,
+        MAX_DELAY, SHORT, SOON, TTL, acquire, assert_acquire_fails, assert_locking_works, manager_of,
+        proxy_to, token,
     },
     unresponsive::silent_listener,
 };
@@ -95,7 +96,7 @@ async fn node_does_not_resend_a_command_after_a_lost_reply(#[values(RedisRs, Fre
 async fn lock_is_acquired_in_one_attempt_despite_a_lost_reply(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let proxy = proxy_to(&server);
-    let redlock = adapter.manager_of([proxy.url()]).build().unwrap();
+    let redlock = adapter.manager_of([proxy.url()]).node_timeout(SOON).build().unwrap();
     redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
     proxy.drop_replies("PX", 1, AfterDrop::Cut);
     let lock =
@@ -115,8 +116,12 @@ async fn lock_is_acquired_in_one_attempt_despite_a_lost_reply(#[values(RedisRs, 
 async fn stalled_connection_times_out_and_leaves_no_stale_keys(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let proxy = proxy_to(&server);
-    let redlock = adapter.manager_of([proxy.url()]).node_timeout(8 * SHORT).build().unwrap();
-    redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
+    // Both managers use the same connection. Only the calls that should time out get a short timeout.
+    let node = adapter.open(&proxy.url());
+    let patient = manager_of([node.clone()]);
+    let redlock =
+        Redlock::builder(TokioRuntime::current()).node(node).node_timeout(8 * SHORT).build().unwrap();
+    patient.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
     proxy.hold();
     let start = Instant::now();
     // The second batch is sent on a connection on which requests have already timed out.
@@ -132,7 +137,7 @@ async fn stalled_connection_times_out_and_leaves_no_stale_keys(#[values(RedisRs,
     proxy.release();
     let gone = || server.calls("set") >= 6 && server.command::<usize>(&["DBSIZE"]) == 0;
     assert!(eventually(SOON, gone).await, "{} keys", server.command::<usize>(&["DBSIZE"]));
-    assert_locking_works(&redlock, std::slice::from_ref(&server)).await;
+    assert_locking_works(&patient, std::slice::from_ref(&server)).await;
 }
 
 /// A pending release would keep the backend alive, and make it reconnect until the release expires.

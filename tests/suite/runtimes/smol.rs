@@ -29,7 +29,7 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn manager(servers: &[Server]) -> RedlockBuilder {
     let open = |server: &Server| RedisBackend::open(server.url()).unwrap();
-    Redlock::builder(SmolRuntime::new()).nodes(servers.iter().map(open))
+    Redlock::builder(SmolRuntime::new()).nodes(servers.iter().map(open)).node_timeout(NODE_TIMEOUT)
 }
 
 /// Runs `future` to completion, and asserts that it took less than `QUICK`.
@@ -95,7 +95,7 @@ fn waiter_acquires_the_lock_when_it_is_released() {
 fn using_method_keeps_the_lock_alive_beyond_its_original_ttl() {
     let servers = Server::start_some(3);
     let ttl = Duration::from_secs(4);
-    let redlock = manager(&servers).node_timeout(TTL).build().unwrap();
+    let redlock = manager(&servers).build().unwrap();
     let start = Instant::now();
     let used = redlock.using("a", ttl, async |lease| {
         while servers[0].calls("pexpire") < 4 && lease.is_valid() {
@@ -112,7 +112,7 @@ fn using_method_keeps_the_lock_alive_beyond_its_original_ttl() {
 fn paused_or_killed_server_does_not_slow_down_operations() {
     for kill in [false, true] {
         let mut servers = Server::start_some(3);
-        let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
+        let redlock = manager(&servers).build().unwrap();
         smol::block_on(redlock.lock("warm up", TTL).into_future()).unwrap().forget();
         assert!(soon(|| servers.iter().all(|server| server.get("warm up").is_some())));
         if kill {
@@ -121,19 +121,21 @@ fn paused_or_killed_server_does_not_slow_down_operations() {
             servers[0].pause();
         }
         assert_operations_are_quick(&redlock, &servers[1..]);
-        let unconnected = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
+        let unconnected = manager(&servers).build().unwrap();
         assert_operations_are_quick(&unconnected, &servers[1..]);
         if kill {
             servers[0].restart();
         } else {
             servers[0].resume();
         }
+        // A request can still fail with a connection attempt that began before the recovery, so keep locking.
+        let mut number = 0;
         let is_used_again = || {
-            let lock = smol::block_on(redlock.lock("b", TTL).into_future()).unwrap();
-            lock.forget();
-            soon(|| servers[0].get("b").is_some())
+            number += 1;
+            smol::block_on(redlock.lock(format!("b{number}"), TTL).into_future()).unwrap().forget();
+            !servers[0].command::<Vec<String>>(&["KEYS", "b*"]).is_empty()
         };
-        assert!(is_used_again(), "the recovered server did not receive the lock");
+        assert!(soon(is_used_again), "the recovered server did not receive any lock");
     }
 }
 
@@ -143,7 +145,7 @@ fn cancelled_lock_call_leaves_no_key_behind() {
     for number in 0..50 {
         // Cancel half of the calls on established connections, and the other half while the manager is still
         // connecting.
-        let redlock = manager(&servers).node_timeout(SOON).build().unwrap();
+        let redlock = manager(&servers).build().unwrap();
         smol::block_on(async {
             if number % 2 == 0 {
                 redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
@@ -189,11 +191,12 @@ fn node_works_on_smol_after_its_tokio_runtime_shuts_down() {
         std::sync::Arc::new(RedisBackend::open(server.url()).unwrap());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let redlock = Redlock::builder(TokioRuntime::current()).node(node.clone()).build().unwrap();
+        let redlock =
+            Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(SOON).build().unwrap();
         redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
     });
     drop(runtime);
-    let redlock = Redlock::builder(SmolRuntime::new()).node(node).build().unwrap();
+    let redlock = Redlock::builder(SmolRuntime::new()).node(node).node_timeout(SOON).build().unwrap();
     let lock =
         smol::block_on(redlock.try_lock("a", TTL).into_future()).expect("the first attempt on smol succeeds");
     assert_eq!(smol::block_on(lock.unlock()).unwrap(), UnlockOutcome::Released);

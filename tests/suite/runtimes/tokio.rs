@@ -24,12 +24,13 @@ use tokio::runtime::{Builder, Runtime};
 use crate::cli::process::soon;
 
 const TTL: Duration = Duration::from_secs(60);
-/// How long a request waits when its connection stalls.
+/// The node timeout of the tests that wait for a request to time out. The other tests use `SLACK`.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The tolerance for a busy machine.
 const SLACK: Duration = Duration::from_secs(10);
-/// A TTL short enough that, during a test, a lock with a keep-alive is extended and a lock without one
-/// expires.
+/// The TTL of a lock that should be extended during a test. The extension may be 3 s late.
+const KEPT_TTL: Duration = Duration::from_secs(6);
+/// The TTL of a lock that should expire during a test.
 const SHORT_TTL: Duration = Duration::from_secs(3);
 /// The time after which a test is considered to hang. No test takes this long, even on a busy machine.
 const TEST_TIMEOUT: Duration = Duration::from_secs(100);
@@ -50,14 +51,18 @@ struct Harness {
 impl Harness {
     /// Creates the manager inside `runtime`, and uses it once on that runtime.
     fn on(runtime: &Runtime, nodes: Nodes) -> Self {
+        Self::with_timeout(runtime, nodes, SLACK)
+    }
+
+    fn with_timeout(runtime: &Runtime, nodes: Nodes, node_timeout: Duration) -> Self {
         let _inside = runtime.enter();
-        let harness = Self::new(nodes);
+        let harness = Self::new(nodes, node_timeout);
         // With real servers, this first lock opens the connections on `runtime`.
-        runtime.block_on(harness.lock_and_unlock("warm up"));
+        runtime.block_on(async { drop(harness.redlock.lock("warm up", TTL).await.unwrap().unlock().await) });
         harness
     }
 
-    fn new(nodes: Nodes) -> Self {
+    fn new(nodes: Nodes, node_timeout: Duration) -> Self {
         let here = TokioRuntime::current();
         let (memory, servers, builder) = match nodes {
             Nodes::Memory => {
@@ -70,7 +75,7 @@ impl Harness {
                 (Vec::new(), servers, builder)
             }
         };
-        let redlock = builder.node_timeout(NODE_TIMEOUT).build().unwrap();
+        let redlock = builder.node_timeout(node_timeout).build().unwrap();
         Self { redlock, memory, servers }
     }
 
@@ -102,7 +107,7 @@ impl Harness {
         let taken = redlock.from_parts(&parts).await.unwrap();
         assert_eq!(taken.unlock().await.unwrap(), UnlockOutcome::Released);
 
-        let used = redlock.using("used", SHORT_TTL, |lease| async move { wait_for_extension(&lease).await });
+        let used = redlock.using("used", KEPT_TTL, |lease| async move { wait_for_extension(&lease).await });
         let expired = async {
             let expiring = redlock.lock("lapsing", SHORT_TTL).await.unwrap();
             expiring.lease().lost().await;
@@ -178,7 +183,7 @@ fn manager_works_on_any_runtime_wherever_it_was_created(
     run_with_timeout(move || {
         let first = if origin == Origin::Idle { current_thread() } else { runtime() };
         let is_outside = origin == Origin::Outside;
-        let harness = if is_outside { Harness::new(nodes) } else { Harness::on(&first, nodes) };
+        let harness = if is_outside { Harness::new(nodes, SLACK) } else { Harness::on(&first, nodes) };
         let idle = (origin == Origin::Idle).then_some(first);
         for _ in 0..2 {
             runtime().block_on(harness.lock_and_unlock("a"));
@@ -202,7 +207,7 @@ fn locks_and_their_automatic_extension_work_after_their_runtime_shuts_down(
         let (mut extended, dropped, guards) = first.block_on(async {
             let lock = async |key, ttl| harness.redlock.lock(key, ttl).await.unwrap();
             let guards =
-                [lock("kept alive", SHORT_TTL).await, lock("guard", SHORT_TTL).await].map(Lock::keep_alive);
+                [lock("kept alive", KEPT_TTL).await, lock("guard", KEPT_TTL).await].map(Lock::keep_alive);
             (lock("extended", TTL).await, lock("dropped", TTL).await, guards)
         });
         drop(first);
@@ -234,16 +239,16 @@ fn stalled_runtime_does_not_block_keep_alives_on_another(
         let harness = Harness::on(&origin, Nodes::Memory);
         let (first, other) = (first(), other());
         let (done, waiting) = channel::<()>();
-        let kept = async |key| harness.redlock.lock(key, SHORT_TTL).await.unwrap().keep_alive();
+        let kept = async |key, ttl| harness.redlock.lock(key, ttl).await.unwrap().keep_alive();
         let stalled = first.block_on(async {
-            let stalled = kept("stalled").await;
+            let stalled = kept("stalled", SHORT_TTL).await;
             // This task blocks the only worker of a multi-thread runtime. A current-thread runtime never runs
             // the task, and stalls anyway once `block_on` returns.
             tokio::spawn(async move { waiting.recv() });
             stalled
         });
         other.block_on(async {
-            let guard = kept("other").await;
+            let guard = kept("other", KEPT_TTL).await;
             assert!(wait_for_extension(&guard.lease()).await, "the stalled runtime blocked the extension");
             assert!(!wait_for_extension(&stalled.lease()).await);
         });
@@ -275,7 +280,7 @@ fn short_lived_runtimes_can_share_a_manager_concurrently(
     #[values(current_thread, multi_thread)] runtime: fn() -> Runtime,
 ) {
     run_with_timeout(move || {
-        let harness = Harness::new(Nodes::Servers);
+        let harness = Harness::new(Nodes::Servers, SLACK);
         thread::scope(|scope| {
             for thread in 0..4 {
                 let harness = &harness;
@@ -315,7 +320,7 @@ fn releasing_from_a_thread_outside_the_runtime_leaves_one_connection_per_server(
 fn recovered_node_is_used_again_although_old_requests_hang_on_a_stalled_runtime() {
     run_with_timeout(|| {
         let (first, other) = (current_thread(), multi_thread());
-        let harness = Harness::on(&other, Nodes::Memory);
+        let harness = Harness::with_timeout(&other, Nodes::Memory, NODE_TIMEOUT);
         harness.memory[2].stop();
         first.block_on(async {
             let burst = (0..1_500).map(|number| harness.redlock.lock(format!("{number}"), TTL).into_future());
@@ -348,7 +353,7 @@ fn using_method_extends_the_lock_while_its_closure_blocks_a_worker_thread(
                 None => None,
             };
             tokio::time::sleep(Duration::from_millis(20)).await;
-            let used = redlock.using("used", Duration::from_secs(2), |lease| async move {
+            let used = redlock.using("used", KEPT_TTL, |lease| async move {
                 if awaits_first {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
@@ -372,7 +377,7 @@ fn call_started_on_a_stalled_runtime_continues_on_another(
 ) {
     run_with_timeout(move || {
         let idle = current_thread();
-        let harness = Harness::on(&idle, nodes);
+        let harness = Harness::with_timeout(&idle, nodes, NODE_TIMEOUT);
         let mut calls = ["a", "b"].map(|key| harness.redlock.lock(key, TTL).into_future());
         harness.memory.iter().for_each(MemoryBackend::stop);
         idle.block_on(async {
@@ -383,8 +388,8 @@ fn call_started_on_a_stalled_runtime_continues_on_another(
         harness.memory.iter().for_each(MemoryBackend::resume);
         let [moved, dropped] = calls;
         current_thread().block_on(async {
-            let lock = moved.await.unwrap();
-            assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
+            // The release may miss the short timeout. The last assertion checks that it takes effect.
+            drop(moved.await.unwrap().unlock().await);
             drop(dropped);
         });
         idle.block_on(async { tokio::time::sleep(Duration::from_millis(50)).await });
@@ -399,7 +404,7 @@ fn timeouts_still_work_after_the_runtime_that_created_the_manager_stalls_or_ends
 ) {
     run_with_timeout(move || {
         let first = current_thread();
-        let harness = Harness::on(&first, nodes);
+        let harness = Harness::with_timeout(&first, nodes, NODE_TIMEOUT);
         let first = (!ended).then_some(first);
         harness.memory.iter().for_each(MemoryBackend::stop);
         harness.servers.iter().for_each(Server::pause);

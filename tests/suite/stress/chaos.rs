@@ -10,7 +10,7 @@ use redlock_tests::{
 };
 use tempfile::TempDir;
 
-/// The maximum number of chaos runs that a test makes while waiting for the expected violation.
+/// The maximum number of chaos runs that a test makes while waiting for a conclusive result.
 const MAX_RUNS: usize = 20;
 
 fn short_run(faults: Vec<Fault>, broken: Option<Broken>) -> Report {
@@ -53,9 +53,13 @@ fn checker_detects_two_holders_when_all_nodes_lose_their_data() {
 
 #[test]
 fn mutual_exclusion_holds_under_the_faults_that_redlock_is_designed_to_tolerate() {
-    let Report { verdict, complaints, .. } = short_run(Fault::survivable(), None);
-    assert_eq!(verdict.violations, []);
-    assert!(verdict.holds > 0 && verdict.writes > 0, "{verdict:?}");
-    let is_about_fencing = |complaint: &&String| complaint.contains("fencing token");
-    assert_eq!(complaints.iter().find(is_about_fencing), None);
+    // On a busy machine, a run may end before any worker has written. A violation in any run fails the test.
+    let is_conclusive = (0..MAX_RUNS).any(|_| {
+        let Report { verdict, complaints, .. } = short_run(Fault::survivable(), None);
+        assert_eq!(verdict.violations, []);
+        let is_about_fencing = |complaint: &&String| complaint.contains("fencing token");
+        assert_eq!(complaints.iter().find(is_about_fencing), None);
+        verdict.holds > 0 && verdict.writes > 0
+    });
+    assert!(is_conclusive, "no worker wrote under a lock in {MAX_RUNS} runs");
 }

@@ -163,7 +163,7 @@ async fn health_gauge_tracks_a_real_server_through_kill_and_restart(
     // keeps the recorder installed until the test ends.
     let _local = metrics::set_default_local_recorder(&recorder);
     let mut servers = Server::start_some(3);
-    let redlock = adapter.manager(&servers).build().unwrap();
+    let redlock = adapter.manager(&servers).node_timeout(s(10)).build().unwrap();
     let gauge = format!(r#"redlock_node_healthy{{node="{}"}}"#, servers[0].address());
     let health_after_lock = async |redlock: &Redlock| {
         redlock.lock("x", s(60)).await.unwrap().unlock().await.unwrap();
