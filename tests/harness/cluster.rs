@@ -40,9 +40,13 @@ impl Cluster {
             server.command::<()>(&["CLUSTER", "ADDSLOTSRANGE", &first, &last]);
             server.command::<()>(&["CLUSTER", "SET-CONFIG-EPOCH", &(index + 1).to_string()]);
         }
-        for (server, port) in servers.iter().zip(&bus_ports) {
+        // Introduce every pair of servers, because gossip is slow with a long node timeout.
+        for (index, (server, port)) in servers.iter().zip(&bus_ports).enumerate() {
             let (to, bus) = (server.port().to_string(), port.number().to_string());
-            servers[0].command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &to, &bus]);
+            // The first server meets itself, which is how a lone server learns its own address.
+            for other in &servers[..index.max(1)] {
+                other.command::<()>(&["CLUSTER", "MEET", "127.0.0.1", &to, &bus]);
+            }
         }
         let options = options.iter().map(|option| (*option).to_owned()).collect();
         let cluster = Self { servers, bus_ports, options };
@@ -54,6 +58,12 @@ impl Cluster {
             })
         });
         cluster
+    }
+
+    /// Starts a cluster that does not detect failures during a test. With [`Cluster::start`], a server that
+    /// stalls for a second makes the other servers reply `CLUSTERDOWN`.
+    pub fn start_stable(masters: usize) -> Self {
+        Self::start(masters, &["--cluster-node-timeout", "600000"])
     }
 
     /// Starts a cluster with a proxy in front of each server. Each server announces its proxy's port, so

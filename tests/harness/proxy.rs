@@ -237,7 +237,9 @@ impl Control {
 
 async fn listen(listener: TcpListener, control: Arc<Control>) {
     while let Ok((client, _)) = listener.accept().await {
-        if control.mode.borrow().refusing {
+        // Read the generation now, so that a cut before the task starts still closes this connection.
+        let Mode { refusing, generation, .. } = *control.mode.borrow();
+        if refusing {
             continue;
         }
         let number = {
@@ -247,7 +249,6 @@ async fn listen(listener: TcpListener, control: Arc<Control>) {
         };
         let control = control.clone();
         tokio::spawn(async move {
-            let generation = control.mode.borrow().generation;
             let mut mode = control.mode.subscribe();
             tokio::select! {
                 _ = forward(client, number, &control) => {}

@@ -45,6 +45,25 @@ impl SentinelGroup {
         group
     }
 
+    /// Starts a group whose Sentinel ignores an unresponsive master until [`SentinelGroup::detect_failure`]
+    /// is called. With [`SentinelGroup::start`], a stall of half a second causes a failover.
+    pub fn start_stable() -> Self {
+        let group = Self::start(&[]);
+        group.set_down_after("600000");
+        group
+    }
+
+    /// Lets the Sentinel notice that the master is dead or paused, and waits for the failover.
+    pub fn detect_failure(&self) {
+        self.set_down_after("500");
+        self.wait_for_failover();
+        self.set_down_after("600000");
+    }
+
+    fn set_down_after(&self, millis: &str) {
+        self.sentinel.command::<()>(&["SENTINEL", "SET", MASTER, "down-after-milliseconds", millis]);
+    }
+
     /// Returns the port of the server that the Sentinel currently reports as the master.
     pub fn master_port(&self) -> u16 {
         reported_primary(&self.sentinel).expect("the Sentinel should know the master")

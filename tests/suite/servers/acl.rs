@@ -54,12 +54,12 @@ async fn documented_permissions_allow_locking_but_no_other_commands_or_keys() {
     assert!(eventually(SOON, || everywhere(&servers, "locks:b", None)).await);
 
     let client = Client::open(url(&servers[0])).unwrap();
-    let mut connection = client.get_multiplexed_async_connection().await.unwrap();
+    let mut connection = client.get_connection().unwrap();
     for words in ["SET others:a value", "GET others:a", "FLUSHALL", "CONFIG GET save", "KEYS *"] {
         let mut words = words.split(' ');
         let mut command = redis::cmd(words.next().unwrap());
         command.arg(words.collect::<Vec<_>>());
-        let refused = command.exec_async(&mut connection).await.unwrap_err();
+        let refused = command.exec(&mut connection).unwrap_err();
         assert_eq!(refused.code(), Some("NOPERM"), "{command:?}");
     }
 }
@@ -227,7 +227,7 @@ async fn urls_for_a_database_or_cluster_or_sentinel_need_the_documented_permissi
         assert_needs_permissions(adapter, &servers, &format!("{}/3", url(&servers[0])), &["+select"]).await;
     }
     // The rest of this test uses fred only. `cluster.rs` and `sentinel.rs` cover redis-rs.
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     let to_cluster = url(&cluster.servers[0]).replace("redis:", "redis-cluster:");
     assert_needs_permissions(
         Adapter::Fred,
@@ -236,7 +236,7 @@ async fn urls_for_a_database_or_cluster_or_sentinel_need_the_documented_permissi
         &["+cluster|info", "+cluster|slots"],
     )
     .await;
-    let watched = SentinelGroup::start(&[]);
+    let watched = SentinelGroup::start_stable();
     // Without its `sentinel-auth` feature, fred uses the same credentials for the Sentinel as for the
     // primary, so the user must exist on the Sentinel too.
     watched.sentinel.command::<()>(&["ACL", "SETUSER", "locker", "on", ">se/cr:t", "+sentinel"]);

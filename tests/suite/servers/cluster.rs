@@ -70,8 +70,13 @@ async fn lock_works_across_three_clusters_as_three_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_lock_operations_work_on_keys_in_any_slot() {
-    let cluster = Cluster::start(3, &[]);
-    let client = ClusterClientBuilder::new(cluster.urls()).retries(0).response_timeout(SOON).build().unwrap();
+    let cluster = Cluster::start_stable(3);
+    let client = ClusterClientBuilder::new(cluster.urls())
+        .retries(0)
+        .connection_timeout(SOON)
+        .response_timeout(SOON)
+        .build()
+        .unwrap();
     let connection = client.get_async_connection().await.unwrap();
     let one_url = RedisBackend::open_cluster([cluster.servers[2].url()]).unwrap();
     assert_eq!(one_url.name().unwrap(), cluster.servers[2].address());
@@ -105,7 +110,7 @@ async fn assert_operations_work_across_slots(cluster: &Cluster, node: &(impl Loc
 
 #[test]
 fn cluster_node_works_under_smol() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     let redlock =
         Redlock::builder(SmolRuntime::new()).node(open(&cluster)).node_timeout(SOON).build().unwrap();
     smol::block_on(async {
@@ -121,7 +126,7 @@ fn cluster_node_works_under_smol() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resources_in_different_slots_are_rejected_with_crossslot() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     let names = [key_on(&cluster, 0), key_on(&cluster, 1)];
     let rejected = acquire(&open(&cluster), &names[..], SOON).await.unwrap_err();
     assert_eq!(rejected.kind(), BackendErrorKind::Rejected, "{rejected}");
@@ -138,7 +143,7 @@ async fn resources_in_different_slots_are_rejected_with_crossslot() {
 /// the slot's new owner, and the lock manager sends it within the same attempt.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_slot_fails_one_request_and_the_next_succeeds() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     let node = open(&cluster);
     let key = key_on(&cluster, 0);
     assert_eq!(acquire(&node, &*key, SOON).await.unwrap(), AcquireReply::Granted);
@@ -163,7 +168,7 @@ async fn moved_slot_fails_one_request_and_the_next_succeeds() {
 /// Requests for the dead primary's slots must fail promptly, with an error that allows a retry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_primary_fails_only_its_own_slots_until_it_restarts() {
-    let mut cluster = Cluster::start(3, &["--cluster-require-full-coverage", "no"]);
+    let mut cluster = Cluster::start_stable(3);
     let keys = [key_on(&cluster, 0), key_on(&cluster, 1), key_on(&cluster, 2)];
     let node = open(&cluster);
     for key in &keys {
@@ -240,7 +245,7 @@ async fn cluster_outage_fails_requests_promptly_and_the_node_recovers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_primary_delays_only_its_own_slots_and_leaves_no_stale_keys() {
-    let cluster = Cluster::start(3, &["--cluster-require-full-coverage", "no"]);
+    let cluster = Cluster::start_stable(3);
     let keys = [key_on(&cluster, 0), key_on(&cluster, 1), key_on(&cluster, 2)];
     let node = open(&cluster);
     let redlock =
@@ -332,7 +337,7 @@ async fn node_fails_over_from_a_hung_primary_with_unknown_endpoints() {
 /// A reload of the slot map would delay the requests to all primaries until the hung primary has timed out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_primary_with_unknown_endpoints_does_not_block_other_primaries() {
-    let cluster = Cluster::start(3, &["--cluster-require-full-coverage", "no"]);
+    let cluster = Cluster::start_stable(3);
     let (healthy, hung) = (key_on(&cluster, 0), key_on(&cluster, 1));
     let node = open_with_unknown_endpoints(&cluster);
     assert_eq!(acquire(&node, &*hung, SOON).await.unwrap(), AcquireReply::Granted);
@@ -371,7 +376,7 @@ async fn longer_connect_timeout_does_not_remove_the_response_timeout() {
 /// budget.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn release_never_overtakes_its_cancelled_acquire() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     let background = Background::default();
     let manager = || background.manager(TokioRuntime::current(), open(&cluster));
     let shared = manager();
@@ -412,7 +417,7 @@ fn node_reconnects_after_its_tokio_runtime_is_dropped() {
 /// `redlock` command must fail instead of retrying, and the error must explain the remedy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listing_cluster_primaries_as_separate_nodes_is_rejected() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     for adapter in [Adapter::RedisRs, Adapter::Fred] {
         let redlock = adapter.manager(&cluster.servers).node_timeout(SOON).build().unwrap();
         for (names, code, remedy) in

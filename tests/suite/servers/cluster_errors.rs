@@ -24,7 +24,7 @@ async fn manager(adapter: Adapter, cluster: &Cluster) -> Redlock {
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn crossslot_error_suggests_a_hash_tag(#[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter) {
-    let cluster = Cluster::start(2, &[]);
+    let cluster = Cluster::start_stable(2);
     let error = manager(adapter, &cluster).await.lock(["a", "b"], TTL).await.unwrap_err();
     assert!(matches!(error, Error::Rejected(_)) && error.to_string().contains("same hash tag"), "{error}");
 }
@@ -52,7 +52,7 @@ async fn unreachable_announced_addresses_are_named_as_a_likely_cause(
 async fn attempt_in_a_migrating_slot_costs_two_requests(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
 ) {
-    let cluster = Cluster::start(2, &["--cluster-node-timeout", "60000"]);
+    let cluster = Cluster::start_stable(2);
     let [from, to] = &cluster.servers[..] else { panic!("two servers") };
     let slot = from.command::<u16>(&["CLUSTER", "KEYSLOT", "b"]).to_string();
     let [from_id, to_id] = [from, to].map(|server| server.command::<String>(&["CLUSTER", "MYID"]));
@@ -72,7 +72,7 @@ async fn attempt_in_a_migrating_slot_costs_two_requests(
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn last_reader_can_leave_a_migrating_slot(#[values(false, true)] is_transferred: bool) {
-    let cluster = Cluster::start(2, &[]);
+    let cluster = Cluster::start_stable(2);
     let redlock = manager(Adapter::RedisRs, &cluster).await;
     let first = redlock.lock("x", TTL).shared().await.unwrap();
     let mut last = redlock.lock("x", TTL).shared().await.unwrap();

@@ -83,7 +83,7 @@ fn redis_rs_backend_conforms_under_smol() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn redis_rs_cluster_backend_conforms() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     let open = || RedisBackend::open_cluster(cluster.urls()).unwrap();
     let (runtime, node, backend, second) = (TokioRuntime::current(), Masters(&cluster), open(), open());
     let suite = Suite::new(&backend, &runtime).node(&node).second(&second).slack(SLACK).timeout(TIMEOUT);
@@ -147,6 +147,7 @@ fn managed(node: &RealNode) -> RedisBackend<ConnectionManager> {
     // `RedisBackend::open` creates.
     let config = ConnectionManagerConfig::new()
         .set_number_of_retries(0)
+        .set_connection_timeout(None)
         .set_response_timeout(None)
         .set_pipeline_buffer_size(QUEUE);
     let manager = ConnectionManager::new_lazy_with_config(node.server().client(), config);
@@ -155,7 +156,10 @@ fn managed(node: &RealNode) -> RedisBackend<ConnectionManager> {
 
 async fn multiplexed(node: &RealNode) -> RedisBackend<MultiplexedConnection> {
     let client = node.server().client();
-    let config = AsyncConnectionConfig::new().set_response_timeout(None).set_pipeline_buffer_size(QUEUE);
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+        .set_pipeline_buffer_size(QUEUE);
     RedisBackend::new(client.get_multiplexed_async_connection_with_config(&config).await.unwrap())
 }
 

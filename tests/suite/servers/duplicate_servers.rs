@@ -82,7 +82,9 @@ fn cli_run_command_fails_if_all_nodes_are_the_same_server() {
 fn cli_status_command_counts_a_duplicate_server_once() {
     let (server, unreachable) = (Server::start(), ReservedPort::new());
     let nodes = urls(&server, "", &format!("127.0.0.1:{}", unreachable.number()));
-    let ended = CommandLine::without_nodes("status x y").variable("REDLOCK_NODES", &nodes.join(" ")).finish();
+    let ended = CommandLine::without_nodes("status --timeout 10 x y")
+        .variable("REDLOCK_NODES", &nodes.join(" "))
+        .finish();
     assert_eq!(ended.code, 69, "{ended:?}");
     let same =
         format!("localhost:{port}: rejected: the same server as 127.0.0.1:{port}\n", port = server.port());

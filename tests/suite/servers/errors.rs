@@ -237,7 +237,7 @@ async fn assert_fails_transiently(
     break_server: impl Fn(&Server),
     repair_server: impl Fn(&Server),
 ) {
-    let redlock = adapter.manager(servers).node_timeout(Duration::from_secs(1)).build().expect("nodes");
+    let redlock = adapter.manager(servers).node_timeout(SOON).build().expect("nodes");
     let held = redlock.lock("held", TTL).await.expect("healthy nodes");
     assert!(eventually(SOON, || servers.iter().all(|server| server.get("held").is_some())).await);
 

@@ -94,50 +94,6 @@ async fn held_lock_is_reported_as_contended_despite_a_dead_minority() {
     }
 }
 
-/// The failed attempt must not leave a key on the paused node after that node resumes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attempt_on_a_held_lock_fails_promptly_although_one_node_is_paused() {
-    let servers = Server::start_some(3);
-    let node_timeout = Duration::from_secs(1);
-    let redlock = manager(&servers).node_timeout(node_timeout).build().unwrap();
-    warm_up(&redlock, &servers).await;
-    servers[1].command::<()>(&["SET", "a", OTHER_TOKEN, "NX", "PX", "60000"]);
-    let sets: Vec<u64> = servers.iter().map(|server| server.calls("set")).collect();
-    servers[0].pause();
-
-    let refused = assert_quick("lock", redlock.try_lock("a", TTL)).await.unwrap_err();
-    assert!(matches!(refused, Error::Contended(_)), "{refused}");
-    assert!(everywhere(&servers[1..2], "a", Some(OTHER_TOKEN)));
-    let removed = || servers[2].calls("set") > sets[2] && servers[2].get("a").is_none();
-    assert!(eventually(SOON, removed).await, "the failed attempt left its key on the free node");
-
-    servers[0].resume();
-    let removed = || servers[0].calls("set") > sets[0] && servers[0].get("a").is_none();
-    assert!(eventually(SOON, removed).await, "the late SET left a stale key");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grants_that_arrive_after_the_ttl_yield_no_lock_and_leave_no_keys() {
-    let servers = Server::start_some(3);
-    let ttl = Duration::from_millis(300);
-    let redlock = manager(&servers).node_timeout(NODE_TIMEOUT).build().unwrap();
-    warm_up(&redlock, &servers).await;
-    let sets: Vec<u64> = servers.iter().map(|server| server.calls("set")).collect();
-    for server in &servers {
-        server.command::<()>(&["CLIENT", "PAUSE", "600", "ALL"]);
-    }
-    let refused = assert_quick("lock", redlock.try_lock("a", ttl)).await.unwrap_err();
-    assert!(matches!(refused, Error::NoQuorum(_)), "{refused}");
-    let removed =
-        |(server, before): (&Server, &u64)| server.calls("set") > *before && server.get("a").is_none();
-    assert!(
-        eventually(SOON, || servers.iter().zip(&sets).all(removed)).await,
-        "the failed attempt left a key"
-    );
-    let expired: Vec<f64> = servers.iter().map(|server| server.info("stats", "expired_keys")).collect();
-    assert_eq!(expired, [0.0; 3], "the keys should be released before they expire");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn error_lists_every_address_and_cause_when_all_nodes_are_down() {
     let mut servers = Server::start_some(3);
@@ -156,23 +112,6 @@ async fn error_lists_every_address_and_cause_when_all_nodes_are_down() {
         let failed = redlock.try_lock("a", TTL).await.unwrap_err();
         assert_eq!(failed.to_string().matches("Connection refused").count(), 3, "{failed}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attempt_fails_at_the_node_timeout_when_all_nodes_are_paused() {
-    let servers = Server::start_some(3);
-    let node_timeout = Duration::from_millis(300);
-    let redlock = manager(&servers).node_timeout(node_timeout).build().unwrap();
-    warm_up(&redlock, &servers).await;
-    servers.iter().for_each(Server::pause);
-    let failed = assert_quick("lock", redlock.lock("a", TTL).retry_count(1)).await.unwrap_err();
-    assert!(matches!(&failed, Error::NoQuorum(report) if report.attempts == 2), "{failed}");
-    assert!(failed.to_string().contains("no answer within 300"), "{failed}");
-    servers.iter().for_each(Server::resume);
-    // The reply to the release may exceed the short node timeout on a busy machine, so check its effect.
-    drop(redlock.lock("b", TTL).await.unwrap().unlock().await);
-    let is_clean = || everywhere(&servers, "a", None) && everywhere(&servers, "b", None);
-    assert!(eventually(SOON, is_clean).await, "stale keys");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

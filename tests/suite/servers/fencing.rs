@@ -156,7 +156,7 @@ async fn multi_resource_lock_sets_all_counters_atomically_to_one_value() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counter_shares_the_cluster_slot_of_its_resource() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     let urls = cluster.urls();
     let redis_rs: Arc<dyn LockBackend> = Arc::new(RedisBackend::open_cluster(urls.clone()).unwrap());
     let fred = FredBackend::open(&urls[0].replace("redis:", "redis-cluster:")).unwrap();
@@ -220,7 +220,7 @@ async fn documented_permissions_for_fencing_are_sufficient_and_all_required() {
             assert_eq!(server.command::<u64>(&["DBSIZE"]), 0, "{missing:?}");
         }
         // Write the key as the admin user, so that the remaining requests find it even if the acquire failed.
-        server.command::<()>(&["SET", name, a.token.as_str(), "PX", "1000"]);
+        server.command::<()>(&["SET", name, a.token.as_str(), "PX", "30000"]);
         let resources = name.into();
         let extend = Extend::new(&resources, &a.token, TTL, SOON);
         let extend = Raise::extending(extend, NonZeroU64::new(6).unwrap(), Some(DAY));

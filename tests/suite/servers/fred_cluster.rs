@@ -17,7 +17,7 @@ const TTL: Duration = Duration::from_secs(60);
 
 /// Starts a Cluster of two primaries, each with half of the slots.
 fn start() -> Cluster {
-    Cluster::start(2, &[])
+    Cluster::start_stable(2)
 }
 
 fn url(cluster: &Cluster) -> String {

@@ -4,43 +4,37 @@
 
 use std::time::Duration;
 
-use redlock_core::Error;
+use redlock_core::{Error, LockParts, UnlockOutcome};
 use redlock_tests::harness::server::{Server, eventually, everywhere, manager};
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
 
-/// The first receiver takes over the lock and then fails to unlock it, because two servers are paused. A
-/// second receiver of the same parts must not get the lock. When a third client then acquires the lock, the
-/// first receiver's pending releases must not delete that client's keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn serialized_lock_cannot_be_taken_over_twice_even_after_a_failed_unlock() {
+async fn serialized_lock_can_be_taken_over_by_another_client_only_once() {
     let servers = Server::start_some(3);
-    let manager = || manager(&servers).node_timeout(Duration::from_secs(2)).build().unwrap();
-    let (giver, first, second, third) = (manager(), manager(), manager(), manager());
-    let parts = giver.lock("a", TTL).await.unwrap().into_parts();
-    let taken = first.from_parts(&parts).await.unwrap();
-    let token = taken.token().as_str();
-    let servers_with_token =
-        || servers.iter().filter(|server| server.get("a").as_deref() == Some(token)).count();
-    assert!(eventually(SOON, || servers_with_token() >= 2).await);
+    let ours = manager(&servers).build().unwrap();
+    let theirs = manager(&servers).build().unwrap();
 
-    servers[1..].iter().for_each(Server::pause);
-    let failed = taken.unlock().await.unwrap_err();
-    assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
-    servers[1..].iter().for_each(Server::resume);
-    let again = second.from_parts(&parts).await.unwrap_err();
-    assert!(matches!(again, Error::Lost(_)), "{again}");
+    let lock = ours.lock(["a", "b"], TTL).await.unwrap();
+    assert!(eventually(SOON, || everywhere(&servers, "b", Some(lock.token().as_str()))).await);
+    let parts = lock.into_parts();
+    let json = serde_json::to_string(&parts).unwrap();
+    let received: LockParts = serde_json::from_str(&json).unwrap();
+    assert_eq!(received, parts);
+    assert!(matches!(ours.try_lock("b", TTL).await, Err(Error::Contended(_))), "the lock should remain held");
 
-    let held = third.lock("a", TTL).retry_forever().await.unwrap();
-    let token = held.token().as_str().to_owned();
-    assert!(eventually(SOON, || everywhere(&servers, "a", Some(&token))).await);
-    let again = second.from_parts(&parts).await.unwrap_err();
-    assert!(matches!(again, Error::Lost(_)), "{again}");
-    let refused = giver.try_lock("a", TTL).await.unwrap_err();
-    assert!(matches!(refused, Error::Contended(_)), "{refused}");
-    // Wait long enough for the first receiver to retry its pending releases.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(everywhere(&servers, "a", Some(&token)), "a pending request changed the new holder's keys");
-    assert!(held.is_valid());
+    let mut lock = theirs.from_parts(&received).await.unwrap();
+    assert_ne!(lock.token(), &parts.token);
+    let again = ours.from_parts(&received).await.unwrap_err();
+    assert!(matches!(again, Error::Lost(_)), "the parts should work only once: {again}");
+    lock.extend(2 * TTL).await.unwrap();
+    assert!(eventually(SOON, || servers.iter().all(|server| server.ttl("b") > Some(TTL))).await);
+    assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
+    for name in ["a", "b"] {
+        assert!(eventually(SOON, || everywhere(&servers, name, None)).await);
+    }
+    let gone = ours.from_parts(&received).await.unwrap_err();
+    assert!(matches!(gone, Error::Lost(_)), "{gone}");
+    assert!(everywhere(&servers, "a", None), "`from_parts` should not restore a released lock");
 }

@@ -131,14 +131,14 @@ async fn idle_service_survives_a_cluster_failover(
 async fn idle_service_survives_a_sentinel_failover(
     #[values(FormerPrimary::IsDemoted, FormerPrimary::Crashes)] former: FormerPrimary,
 ) {
-    let mut group = SentinelGroup::start(&[]);
+    let mut group = SentinelGroup::start_stable();
     let clients =
         [Client::RedisRsSentinel(vec![group.sentinel.url()]), Client::Fred(fred_url([&group.sentinel]))];
     assert_survives(&clients, || {
         group.servers[1].wait_for_replication_from(&group.servers[0]);
         if former == FormerPrimary::Crashes {
             group.servers[0].kill();
-            group.wait_for_failover();
+            group.detect_failure();
         } else {
             swap_roles(&group.servers, &group.sentinel);
         }

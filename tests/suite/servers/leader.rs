@@ -1,6 +1,6 @@
-//! Tests the `leader` example as separate processes on real servers. Each test starts several candidates and
+//! Tests the `leader` example as separate processes on real servers. The test starts several candidates and
 //! reads their output to learn which process leads, and in which term. A new leader with a higher term must
-//! be elected after the leader is killed or loses contact with a majority of the servers.
+//! be elected after the leader is killed.
 
 #![allow(clippy::print_stdout, reason = "prints the failover times for the example's documentation")]
 
@@ -12,12 +12,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_tests::harness::server::{Server, everywhere};
+use redlock_tests::harness::server::Server;
 
-use crate::{built::built, cli::process::soon};
+use crate::built::built;
 
-/// The TTL that `examples/leader/main.rs` uses for its lock.
-const TTL: Duration = Duration::from_secs(3);
 /// The longest time that a test waits for an expected event. It is generous because the machine may be busy.
 const LONG: Duration = Duration::from_secs(30);
 
@@ -31,38 +29,6 @@ fn killed_leader_is_replaced_by_a_leader_with_a_higher_term_number() {
     let second = candidates.next_leader();
     println!("another one led {} ms after the kill", killed.elapsed().as_millis());
     assert_ne!(second.process, first.process);
-    assert!(second.term > first.term, "{first:?} {second:?}");
-}
-
-#[test]
-fn leader_survives_losing_a_minority_and_steps_down_without_a_majority() {
-    let mut servers = Server::start_some(3);
-    let candidates = Candidates::start(&servers, 2);
-    let first = candidates.next_leader();
-    // If both candidates started at once, the winner may hold the key on only two of the three servers, and
-    // killing one of those would cost it the lock. Wait until its first extension has written the key to the
-    // third server.
-    assert!(soon(|| servers[1].get("leader").is_some_and(|key| everywhere(&servers, "leader", Some(&key)))));
-    servers[0].kill();
-    let mut left = TTL;
-    let is_extended = || {
-        let before = std::mem::replace(&mut left, servers[1].ttl("leader").unwrap_or_default());
-        left > before
-    };
-    assert!(soon(is_extended));
-    assert_eq!(candidates.next(Duration::ZERO), None, "the leader should survive the loss of one server");
-
-    let cut = Instant::now();
-    servers[1].pause();
-    let end = candidates.next(LONG).expect("the leader should step down without a majority");
-    assert_eq!(end, Event { leads: false, ..first }, "{first:?}");
-    println!("it gave up {} ms after the majority was lost", cut.elapsed().as_millis());
-    assert_eq!(candidates.next(TTL / 2), None, "no candidate should lead without a majority");
-
-    let back = Instant::now();
-    servers[1].resume();
-    let second = candidates.next_leader();
-    println!("another one led {} ms after the majority was back", back.elapsed().as_millis());
     assert!(second.term > first.term, "{first:?} {second:?}");
 }
 

@@ -1,10 +1,10 @@
-//! Tests the basic lock operations on healthy, real servers: acquiring, extending, releasing and transferring
-//! a lock. The tests read the keys directly from the servers to check the effect of each operation. Some also
-//! use `MONITOR` to check how many commands an operation sends.
+//! Tests the basic lock operations on healthy, real servers: acquiring, extending and releasing a lock. The
+//! tests read the keys directly from the servers to check the effect of each operation. Some also use
+//! `MONITOR` to check how many commands an operation sends.
 
 use std::time::Duration;
 
-use redlock_core::{Error, LockParts, Redlock, UnlockOutcome};
+use redlock_core::{Error, Redlock, UnlockOutcome};
 use redlock_tests::{
     harness::adapter::Adapter::{self, Fred, RedisRs},
     harness::server::{Monitor, Server, eventually, everywhere, manager},
@@ -183,35 +183,6 @@ async fn unlock_succeeds_after_script_flush() {
         commands.retain(|name| name == removal || name == "EVAL");
         assert_eq!(commands, expected);
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn serialized_lock_can_be_taken_over_by_another_client_only_once() {
-    let servers = Server::start_some(3);
-    let ours = manager(&servers).build().unwrap();
-    let theirs = manager(&servers).build().unwrap();
-
-    let lock = ours.lock(["a", "b"], TTL).await.unwrap();
-    assert!(eventually(SOON, || everywhere(&servers, "b", Some(lock.token().as_str()))).await);
-    let parts = lock.into_parts();
-    let json = serde_json::to_string(&parts).unwrap();
-    let received: LockParts = serde_json::from_str(&json).unwrap();
-    assert_eq!(received, parts);
-    assert!(matches!(ours.try_lock("b", TTL).await, Err(Error::Contended(_))), "the lock should remain held");
-
-    let mut lock = theirs.from_parts(&received).await.unwrap();
-    assert_ne!(lock.token(), &parts.token);
-    let again = ours.from_parts(&received).await.unwrap_err();
-    assert!(matches!(again, Error::Lost(_)), "the parts should work only once: {again}");
-    lock.extend(2 * TTL).await.unwrap();
-    assert!(eventually(SOON, || servers.iter().all(|server| server.ttl("b") > Some(TTL))).await);
-    assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
-    for name in ["a", "b"] {
-        assert!(eventually(SOON, || everywhere(&servers, name, None)).await);
-    }
-    let gone = ours.from_parts(&received).await.unwrap_err();
-    assert!(matches!(gone, Error::Lost(_)), "{gone}");
-    assert!(everywhere(&servers, "a", None), "`from_parts` should not restore a released lock");
 }
 
 #[rstest]

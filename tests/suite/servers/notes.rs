@@ -105,7 +105,7 @@ async fn different_resources_never_store_their_notes_in_the_same_key() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn note_shares_the_hash_slot_of_its_lock_on_a_cluster() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start_stable(3);
     let urls = cluster.urls();
     let redis_rs: Arc<dyn LockBackend> = Arc::new(RedisBackend::open_cluster(urls.clone()).unwrap());
     let fred = FredBackend::open(&urls[0].replace("redis:", "redis-cluster:")).unwrap();
@@ -260,6 +260,8 @@ async fn each_new_reader_or_writer_replaces_the_note_that_describes_the_holder()
     assert!(eventually(SOON, || note("note (shared) last")).await);
     assert_eq!(read_notes(&Adapter::RedisRs.open(&servers[0].url()), "x").await, [Some("last".to_owned())]);
     readers.into_iter().for_each(drop);
+    // A server that still had a reader would refuse the writer, and would never store its note.
+    assert!(eventually(SOON, || everywhere(&servers, "x", None)).await);
     let writer = lock("writer").retry_forever().await.unwrap();
     assert!(eventually(SOON, || note(" writer")).await);
     writer.unlock().await.unwrap();

@@ -18,10 +18,11 @@ const TASKS: u32 = 16;
 /// The total number of times that the tasks acquire the lock.
 const TURNS: u32 = 200;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Uses one thread, because a task on a stalled thread would miss its turns while the other tasks continue.
+#[tokio::test]
 async fn queued_tasks_take_fair_turns_with_one_attempt_each() {
     let servers = Server::start_some(3);
-    let redlock = manager(&servers).build().unwrap();
+    let redlock = manager(&servers).node_timeout(TTL / 2).build().unwrap();
     // Establish the connections before the tasks start.
     redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
     let turns = Arc::new(AtomicU32::new(0));

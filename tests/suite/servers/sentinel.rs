@@ -15,12 +15,14 @@ use redlock_redis_rs::{
 };
 use redlock_tests::{
     harness::sentinel::{MASTER, SentinelGroup},
-    harness::server::{Server, eventually},
+    harness::server::{ReservedPort, eventually},
     harness::sim_runtime::poll_once,
 };
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
+/// Longer than a stall of a busy machine, but short enough to wait for when the master hangs.
+const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
 fn open(watched: &SentinelGroup) -> RedisBackend {
@@ -37,7 +39,7 @@ fn login(user: &str, password: &str) -> SentinelNodeConnectionInfo {
 }
 
 fn manager_of(node: RedisBackend) -> Redlock {
-    Redlock::builder(TokioRuntime::current()).node(node).node_timeout(SOON / 10).build().unwrap()
+    Redlock::builder(TokioRuntime::current()).node(node).node_timeout(NODE_TIMEOUT).build().unwrap()
 }
 
 async fn acquire(node: &RedisBackend, key: &str, timeout: Duration) -> Result<AcquireReply, BackendError> {
@@ -80,7 +82,7 @@ async fn acquire_replicated_lock(redlock: &Redlock, watched: &SentinelGroup) -> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_switches_to_the_new_master_after_a_crash() {
-    let mut watched = SentinelGroup::start(&[]);
+    let mut watched = SentinelGroup::start_stable();
     let node = open(&watched);
     assert_eq!(node.name().unwrap(), format!("{MASTER}@{}", watched.sentinel.address()));
     let redlock = manager_of(node);
@@ -90,7 +92,7 @@ async fn client_switches_to_the_new_master_after_a_crash() {
     watched.servers[0].kill();
     let failed = redlock.try_lock("new", TTL).await.unwrap_err();
     assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
-    watched.wait_for_failover();
+    watched.detect_failure();
     wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     lock.extend(TTL).await.expect("the lock was replicated to the new master");
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
@@ -99,7 +101,7 @@ async fn client_switches_to_the_new_master_after_a_crash() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_switches_to_the_new_master_after_a_planned_failover() {
-    let watched = SentinelGroup::start(&[]);
+    let watched = SentinelGroup::start_stable();
     let redlock = manager_of(open(&watched));
     let lock = acquire_replicated_lock(&redlock, &watched).await;
     watched.fail_over();
@@ -114,14 +116,14 @@ async fn client_switches_to_the_new_master_after_a_planned_failover() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_switches_to_the_new_master_when_the_old_one_hangs() {
-    let watched = SentinelGroup::start(&[]);
+    let watched = SentinelGroup::start_stable();
     let redlock = manager_of(open(&watched));
     let lock = acquire_replicated_lock(&redlock, &watched).await;
     watched.servers[0].pause();
     // The kernel keeps the paused server's connection open, so the client sees only a timeout.
     let failed = redlock.try_lock("new", TTL).await.unwrap_err();
     assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
-    watched.wait_for_failover();
+    watched.detect_failure();
     wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     watched.servers[0].resume();
@@ -130,20 +132,20 @@ async fn client_switches_to_the_new_master_when_the_old_one_hangs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unlock_reports_not_held_if_a_failover_lost_the_lock() {
-    let mut watched = SentinelGroup::start(&[]);
+    let mut watched = SentinelGroup::start_stable();
     let redlock = manager_of(open(&watched));
     let lock = acquire_replicated_lock(&redlock, &watched).await;
     watched.servers[1].command::<()>(&["CONFIG", "SET", "replica-read-only", "no"]);
     watched.servers[1].command::<()>(&["DEL", "old"]);
     watched.servers[0].kill();
-    watched.wait_for_failover();
+    watched.detect_failure();
     wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld);
 }
 
 #[test]
 fn stalled_runtime_does_not_block_sentinel_lookups_on_other_runtimes() {
-    let watched = SentinelGroup::start(&[]);
+    let watched = SentinelGroup::start_stable();
     let node = open(&watched);
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let ask = async |key: &str| acquire(&node, key, SOON / 2).await.unwrap();
@@ -163,13 +165,13 @@ fn stalled_runtime_does_not_block_sentinel_lookups_on_other_runtimes() {
 
 #[test]
 fn sentinel_failover_works_on_smol() {
-    let mut watched = SentinelGroup::start(&[]);
+    let mut watched = SentinelGroup::start_stable();
     let node = open(&watched);
-    let redlock = Redlock::builder(SmolRuntime::new()).node(node).node_timeout(SOON / 10).build().unwrap();
+    let redlock = Redlock::builder(SmolRuntime::new()).node(node).node_timeout(NODE_TIMEOUT).build().unwrap();
     smol::block_on(async {
         redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
         watched.servers[0].kill();
-        watched.wait_for_failover();
+        watched.detect_failure();
         let lock = redlock.lock("a", TTL).retry_count(20).await.unwrap();
         assert_eq!(watched.servers[1].get("a").as_deref(), Some(lock.token().as_str()));
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
@@ -178,7 +180,7 @@ fn sentinel_failover_works_on_smol() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn credentials_and_database_number_apply_to_the_master() {
-    let watched = SentinelGroup::start(&[]);
+    let watched = SentinelGroup::start_stable();
     let user = ["ACL", "SETUSER", "locker", "on", ">secret", "~*", "+@all"];
     watched.servers[0].command::<()>(&user);
     let right = open_as(&watched, MASTER, login("locker", "secret"));
@@ -199,7 +201,7 @@ async fn credentials_and_database_number_apply_to_the_master() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn master_user_needs_permission_for_the_role_command() {
-    let watched = SentinelGroup::start(&[]);
+    let watched = SentinelGroup::start_stable();
     let commands = ["~locks:*", "+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
     let user = ["ACL", "SETUSER", "locker", "on", ">secret"];
     watched.servers[0].command::<()>(&[&user[..], &commands].concat());
@@ -215,7 +217,7 @@ async fn master_user_needs_permission_for_the_role_command() {
 /// last two cases must fail before the request's timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_sentinel_lookups_return_the_right_error_kind() {
-    let mut watched = SentinelGroup::start(&[]);
+    let mut watched = SentinelGroup::start_stable();
     let unknown = open_as(&watched, "unknown", SentinelNodeConnectionInfo::default());
     let failed = acquire(&unknown, "a", SOON).await.unwrap_err();
     assert_eq!(failed.kind(), BackendErrorKind::Transient, "{failed}");
@@ -227,9 +229,9 @@ async fn failed_sentinel_lookups_return_the_right_error_kind() {
     assert_eq!(failed.kind(), BackendErrorKind::Rejected, "{failed}");
 
     // The lookup succeeds as long as one of the listed addresses is a working Sentinel.
-    let dead = Server::start();
-    let urls = [dead.url(), watched.servers[0].url(), watched.sentinel.url()];
-    drop(dead);
+    let closed = ReservedPort::new();
+    let urls =
+        [format!("redis://127.0.0.1:{}", closed.number()), watched.servers[0].url(), watched.sentinel.url()];
     let node = RedisBackend::open_sentinel(urls, MASTER, SentinelNodeConnectionInfo::default()).unwrap();
     assert_eq!(acquire(&node, "a", SOON).await.unwrap(), AcquireReply::Granted);
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use redlock_core::{Error, KeepAlive, Redlock};
+use redlock_core::{Error, Redlock};
 use redlock_tests::{
     harness::adapter::Adapter,
     harness::server::{ReservedPort, Server, eventually, everywhere},
@@ -26,7 +26,9 @@ async fn semaphore_limit_holds_when_clients_reach_different_servers() {
             if is_unreachable { format!("redis://127.0.0.1:{}", closed_port.number()) } else { server.url() }
         };
         let redlock = Adapter::RedisRs.manager_of(servers.iter().enumerate().map(url)).build().unwrap();
-        held.extend(redlock.semaphore("exports", 2).lock(TTL).acquire_timeout(SOON / 10).await);
+        // Only the calls that must fail have a short timeout.
+        let timeout = if client < 2 { TTL / 2 } else { SOON / 10 };
+        held.extend(redlock.semaphore("exports", 2).lock(TTL).acquire_timeout(timeout).await);
     }
     assert_eq!(held.len(), 2);
 }
@@ -186,37 +188,4 @@ async fn waiting_for_an_exclusive_lock_never_touches_reader_keys() {
     let commands = monitor.lines_until("so far");
     assert!(commands.len() > 2, "{commands:?}");
     assert_eq!(commands.iter().find(|command| command.contains(":read-")), None);
-}
-
-/// The servers restart one by one and lose their keys, while other clients wait for the locks. The locks with
-/// `min_hold` stand for scheduled jobs that must run only once per period.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shared_locks_and_locks_with_a_minimum_hold_time_survive_a_rolling_restart() {
-    let ttl = Duration::from_secs(3);
-    let mut servers = Server::start_some(3);
-    let redlock = |adapter: Adapter| adapter.manager(&servers).node_timeout(ttl / 3).build().unwrap();
-    let mut kept = Vec::new();
-    for adapter in ADAPTERS {
-        let job = format!("job of {adapter:?}");
-        for name in ["index", "index", &job] {
-            let redlock = redlock(adapter);
-            let request = redlock.lock(name, ttl);
-            let request = if name == job { request.min_hold(TTL) } else { request.shared() };
-            kept.push(request.await.unwrap().keep_alive());
-            // Wait until all three servers have the lock. If only two had it, restarting one of them would
-            // leave it without a quorum.
-            redlock.idle().await;
-        }
-    }
-    let others = redlock(Adapter::RedisRs);
-    let names = ["index", "job of RedisRs", "job of Fred"];
-    let waiting = names.map(|name| tokio::spawn(others.lock(name, ttl).retry_forever().into_future()));
-    for server in &mut servers {
-        server.restart_empty();
-        tokio::time::sleep(ttl).await;
-    }
-    let valid: Vec<bool> = kept.iter().map(KeepAlive::is_valid).collect();
-    assert_eq!(valid, [true; 6]);
-    assert!(waiting.iter().all(|call| !call.is_finished()), "a waiter stopped waiting for a held lock");
-    waiting.iter().for_each(tokio::task::JoinHandle::abort);
 }

@@ -276,6 +276,7 @@ fn cluster_client_with_tls_works_as_a_node() {
         let client = ClusterClientBuilder::new([format!("rediss://127.0.0.1:{}", port.number())])
             .certs(authority.certificates(Some(&authority)))
             .retries(0)
+            .connection_timeout(SOON)
             .response_timeout(SOON);
         let node = RedisBackend::from_cluster_client(client.build().unwrap());
         assert_eq!(acquire(&node).await.unwrap(), AcquireReply::Granted);

@@ -261,25 +261,27 @@ async fn waiter_wakes_when_a_lock_from_another_library_is_released_or_expires(
         // Use a new manager for each case. A manager that has just released the lock would check the keys
         // before its first attempt, but this test expects that attempt to be made and to fail.
         let redlock = manager_with_long_delay(adapter, &servers);
-        let ttl = if expires { "1500" } else { "600000" };
         for server in &servers {
-            server.command::<()>(&["SET", "a", "theirs", "PX", ttl]);
+            server.command::<()>(&["SET", "a", "theirs", "PX", "600000"]);
         }
         let before: Vec<u64> = servers.iter().map(|server| server.calls("get")).collect();
         let waiting = {
             let redlock = redlock.clone();
             tokio::spawn(async move { redlock.lock("a", TTL).await })
         };
-        if !expires {
-            let watched = || {
-                servers.iter().zip(&before).filter(|(server, before)| server.calls("get") > **before).count()
-            };
-            assert!(eventually(LONG, || watched() >= 2).await);
-            for server in &servers {
-                server.command::<Value>(&["EVAL", OTHER_LIBRARY_RELEASE, "1", "a", "theirs"]);
-            }
+        let watched =
+            || servers.iter().zip(&before).filter(|(server, before)| server.calls("get") > **before).count();
+        assert!(eventually(LONG, || watched() >= 2).await);
+        let free: &[&str] = if expires {
+            &["PEXPIRE", "a", "500"]
+        } else {
+            &["EVAL", OTHER_LIBRARY_RELEASE, "1", "a", "theirs"]
+        };
+        for server in &servers {
+            server.command::<Value>(free);
         }
-        let lock = waiting.await.unwrap().unwrap();
+        let lock =
+            tokio::time::timeout(LONG, waiting).await.expect("the waiter should wake").unwrap().unwrap();
         assert!(lock.attempts() > 1);
         lock.unlock().await.unwrap();
         let gone = || servers.iter().all(|server| server.get("a").is_none());
@@ -313,7 +315,7 @@ async fn waiter_polls_if_it_lacks_permission_for_the_client_tracking_command(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_works_on_a_master_found_through_sentinel() {
-    let group = sentinel::SentinelGroup::start(&[]);
+    let group = sentinel::SentinelGroup::start_stable();
     let node = RedisBackend::open_sentinel(
         [group.sentinel.url()],
         sentinel::MASTER,
