@@ -58,7 +58,7 @@ pub struct Report {
     /// The number of locks that the workers acquired.
     pub holds: u64,
     /// The number of attempts on names that were known to be free or held.
-    pub probes: u64,
+    pub canary_calls: u64,
     /// How often two clients held a lock at once because of a failover.
     pub excused: u64,
     /// The problems that the run found. The run has passed if there are none.
@@ -91,7 +91,7 @@ pub fn run(target: Target, length: Duration, seed: u64, folder: &Path) -> io::Re
         *report.operations.entry(operation).or_default() += 1;
     }
     let results = load.finish()?;
-    (report.holds, report.probes) = (results.verdict.holds, results.probes);
+    (report.holds, report.canary_calls) = (results.verdict.holds, results.canary_calls);
     let (excused, unexcused) = excuses::judge(&results, &failovers);
     report.excused = excused;
     report.complaints = [unexcused, results.complaints].concat();

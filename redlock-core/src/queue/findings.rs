@@ -53,7 +53,7 @@ impl Finding {
 }
 
 impl Findings {
-    /// Forgets the finding, because a call has joined an idle queue and is about to find out for itself.
+    /// Clears the cached result, because a call has joined an idle queue and makes its own attempt.
     pub(super) fn start_afresh(&mut self) {
         self.finding = Finding::Unknown;
     }

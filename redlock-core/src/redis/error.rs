@@ -83,8 +83,8 @@ pub fn of_single_server(error: BackendError, how_to_open_it: &str) -> BackendErr
 /// Converts an error reply into the error of a request. Set `is_single_server` if the connection cannot
 /// follow a Cluster's redirections.
 ///
-/// A former primary executes nothing, and its error makes the link or the Cluster client look for the new
-/// primary. Such an error is marked so that the lock manager resends the request.
+/// A former primary refuses the command, so resending it is safe. The error makes the link or the Cluster
+/// client look for the new primary, and is marked so that the lock manager resends the request.
 pub(super) fn of_request(error: ServerError, is_single_server: bool) -> BackendError {
     let code = error.message.split(' ').next().unwrap_or_default();
     if WRONG_SERVER.contains(&code) || code == "MOVED" && !is_single_server {

@@ -47,7 +47,7 @@ impl Sent {
                 if let (Some(server), Err(_)) = (&server, &admitted) {
                     node.telemetry.server_risks(node.position, || settings.admission.risks(server));
                 }
-                // A request that has moved says nothing about whether the server can vote.
+                // The uptime is unknown on another runtime, so do not blame the server if the request moved.
                 if admitted.is_ok() || !self.has_moved() {
                     node.telemetry.admission_checked(
                         &*settings.runtime,

@@ -45,8 +45,8 @@ impl Sharing {
         if Self::new(params).is_queueing_reader { ticket.for_reader() } else { ticket }
     }
 
-    /// Returns whether the call backs off before its first attempt, and saves its contention for later calls.
-    /// This is false for a reader, and for a writer that readers may have refused.
+    /// Returns whether the call backs off before its first attempt, and records for later calls how contended
+    /// the lock was. This is false for a reader, and for a writer that readers may have refused.
     pub(super) fn takes_turns(&self) -> bool {
         !self.is_reader && !self.waits_for_readers()
     }

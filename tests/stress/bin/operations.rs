@@ -51,7 +51,7 @@ fn print(target: Target, report: &Report) {
         println!("{operation:>20} {count:>10}");
     }
     println!("{:>20} {:>10}", "holds", report.holds);
-    println!("{:>20} {:>10}", "probes", report.probes);
+    println!("{:>20} {:>10}", "canary calls", report.canary_calls);
     println!("{:>20} {:>10}  two holders because of a failover", "excused", report.excused);
     println!("{:>20} {:>10}", "problems", report.complaints.len());
     for complaint in report.complaints.iter().take(20) {

@@ -1,8 +1,8 @@
 //! Keeps the clients of a deployment busy, and records what they observe.
 //!
 //! Each client has one lock manager, which several tasks share, so that many requests are in flight on one
-//! connection. Some tasks are chaos workers. The others are *probes*, which try names whose state is known: a
-//! new name must be free, and a name that stays held must never be granted.
+//! connection. Some tasks are chaos workers. The others are *canaries*, which try names whose state is known:
+//! a new name must be free, and a name that stays held must never be granted.
 
 use std::{
     io,
@@ -37,13 +37,13 @@ pub(super) struct Results {
     /// The merged history of the workers.
     pub(super) entries: Vec<Entry>,
     pub(super) verdict: Verdict,
-    pub(super) probes: u64,
+    pub(super) canary_calls: u64,
     pub(super) intrusions: Vec<Intrusion>,
     /// The problems that no failover can excuse.
     pub(super) complaints: Vec<String>,
 }
 
-/// A probe has acquired a name that stays held.
+/// A canary has acquired a name that stays held.
 pub(super) struct Intrusion {
     pub(super) client: String,
     pub(super) resource: usize,
@@ -60,7 +60,7 @@ struct Shared {
 #[derive(Default)]
 struct State {
     should_stop: bool,
-    /// The progress of the probes, for each client and resource.
+    /// The progress of the canaries, for each client and resource.
     progress: Vec<[Progress; RESOURCES]>,
     results: Results,
 }
@@ -146,7 +146,7 @@ impl Shared {
                 tasks.spawn_local(self.clone().work(position, number, redlock.clone()));
             }
             for resource in 0..RESOURCES {
-                tasks.spawn_local(self.clone().probe(position, resource, redlock.clone()));
+                tasks.spawn_local(self.clone().canary(position, resource, redlock.clone()));
             }
         }
         tasks.join_all().await.into_iter().collect::<io::Result<()>>()?;
@@ -180,7 +180,7 @@ impl Shared {
     }
 
     /// Tries a new name and the held name of `resource` together, until the run ends.
-    async fn probe(self: Arc<Self>, client: usize, resource: usize, redlock: Redlock) -> io::Result<()> {
+    async fn canary(self: Arc<Self>, client: usize, resource: usize, redlock: Redlock) -> io::Result<()> {
         let mut rng = ChaCha8Rng::seed_from_u64(self.seed ^ (client * RESOURCES + resource) as u64);
         for number in 0_u64.. {
             if self.state().should_stop {
@@ -191,7 +191,7 @@ impl Shared {
             let request = redlock.try_lock(name, s(10)).max_attempts(1);
             let request = match rng.random_range(0..8) {
                 0 => request.shared(),
-                1 => request.note("probe"),
+                1 => request.note("canary"),
                 _ => request,
             };
             let free = async {
@@ -206,9 +206,9 @@ impl Shared {
                 }
             };
             self.unless_hung(client, async { tokio::join!(free, held) }).await;
-            self.state().results.probes += 2;
-            // Wake all probes at the same moments, so that their requests are in flight together.
-            sleep(ms(PROBE_INTERVAL_MS - u64::from(now().subsec_millis()) % PROBE_INTERVAL_MS)).await;
+            self.state().results.canary_calls += 2;
+            // Wake all canaries at the same moments, so that their requests are in flight together.
+            sleep(ms(CANARY_INTERVAL_MS - u64::from(now().subsec_millis()) % CANARY_INTERVAL_MS)).await;
         }
         Ok(())
     }
@@ -256,7 +256,7 @@ impl Shared {
 
 async fn manager(client: &Client) -> io::Result<Redlock> {
     let node = client.connect().await.map_err(io::Error::other)?;
-    // The default timeout for these short TTLs is less than a busy machine needs for one burst of probes.
+    // The default timeout for these short TTLs is less than a busy machine needs for one burst of canaries.
     Redlock::builder(TokioRuntime::current()).node(node).node_timeout(s(2)).build().map_err(io::Error::other)
 }
 
@@ -265,10 +265,10 @@ fn held_name(resource: usize) -> String {
 }
 
 const WORKERS_PER_CLIENT: usize = 2;
-/// How often each probe tries its two names.
-const PROBE_INTERVAL_MS: u64 = 50;
+/// How often each canary tries its two names.
+const CANARY_INTERVAL_MS: u64 = 50;
 /// How long a client may take to lock again after an operation. The limit allows for a busy machine.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
-/// The time after which a probe or a worker's operation counts as hung. Each normally takes a few seconds at
+/// The time after which a canary or a worker's operation counts as hung. Each normally takes a few seconds at
 /// most.
 const CALL_LIMIT: Duration = Duration::from_secs(30);
