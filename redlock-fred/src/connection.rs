@@ -7,7 +7,10 @@
 use std::{
     future::poll_fn,
     pin::{Pin, pin},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     task::{Context, Poll},
     time::{Duration, Instant},
 };
@@ -82,8 +85,9 @@ impl ClientConnection for Connection {
     }
 }
 
-/// Connects to the server, Cluster or Sentinel-monitored primary that `config` describes.
-pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> {
+/// Connects to the server, Cluster or Sentinel-monitored primary that `config` describes. `failures` counts
+/// the node's attempts that met both a timeout and a temporary error since it last connected.
+pub(crate) async fn connect(config: Config, failures: Arc<AtomicU32>) -> Result<Connection, BackendError> {
     let classify_error = if config.server.is_centralized() && !config.uses_tls() {
         classify_connect_error
     } else {
@@ -91,15 +95,19 @@ pub(crate) async fn connect(config: Config) -> Result<Connection, BackendError> 
     };
     let (start, step_timeout) = (Instant::now(), first_step_timeout(&config));
     let mut connected = connect_within(config.clone(), step_timeout, classify_error).await;
-    // If the attempt timed out, the network or DNS is probably slow, so try again with a longer timeout. An
-    // error that a server has sent is reported instead, if it is permanent or requests still wait for it.
-    let is_final = |error: &BackendError| match error.kind() {
-        BackendErrorKind::Rejected => true,
-        BackendErrorKind::Transient => start.elapsed() < CORE_CONNECT_TIMEOUT,
-        _ => false,
+    // If the attempt timed out, the network or DNS is probably slow, so try again with a longer timeout.
+    let needs_slow_attempt = |error: &BackendError| match error.kind() {
+        BackendErrorKind::Rejected => false,
+        // One Sentinel does not know the primary, and another is slow or hung. A slow attempt could succeed,
+        // but its timeout would hide a mistyped service name, so make it only now and then.
+        BackendErrorKind::Transient => failures.fetch_add(1, Relaxed).is_multiple_of(SLOW_ATTEMPT_INTERVAL),
+        _ => true,
     };
-    if connected.as_ref().is_err_and(|error| !is_final(error)) && start.elapsed() >= step_timeout {
+    if start.elapsed() >= step_timeout && connected.as_ref().is_err_and(needs_slow_attempt) {
         connected = connect_within(config, SLOW_STEP_TIMEOUT, classify_error).await;
+    }
+    if connected.is_ok() {
+        failures.store(0, Relaxed);
     }
     connected.map(|connected| Connection(Arc::new(connected)))
 }
@@ -161,8 +169,8 @@ impl Connected {
         let inner = client.inner().clone();
         tokio::spawn(async move {
             drop(task.await);
-            // fred omits this step if its task is aborted. `quit` is not a substitute, because it has no
-            // effect while the credential provider is being called.
+            // fred does not stop its credential refresh if its task is aborted. `quit` is not enough, because
+            // it has no effect while the credential provider is being called.
             (*inner).abort_credential_refresh_task();
             drop(alive);
         });
@@ -376,6 +384,8 @@ const CORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for each connection step after the first attempt has timed out. It leaves room for the 5 s
 /// that a lookup loses when a DNS server is down.
 const SLOW_STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// After a temporary error, only one in this many attempts is repeated with [`SLOW_STEP_TIMEOUT`].
+const SLOW_ATTEMPT_INTERVAL: u32 = 8;
 /// The timeout for each step of connecting to a single server. It is longer than the core lets an attempt
 /// run, so the core's timeout always expires first.
 const SINGLE_SERVER_STEP_TIMEOUT: Duration = Duration::from_secs(60);

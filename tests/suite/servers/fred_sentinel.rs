@@ -91,6 +91,16 @@ async fn lock_is_acquired_although_every_sentinel_is_slow_to_connect() {
     drop(redlock_fred::open([url]).unwrap().lock("a", TTL).acquire_timeout(s(40)).await.unwrap());
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_sentinel_is_used_if_the_other_does_not_know_the_primary() {
+    let primary = Server::start();
+    let (forgetful, slow) = (Server::start_sentinel(""), start_sentinel(&primary, ""));
+    let proxy = proxy_to(&slow);
+    proxy.delay_logins(s(2));
+    let url = format!("{}&node=127.0.0.1:{}", fred_url([&forgetful]), proxy.port());
+    drop(redlock_fred::open([url]).unwrap().lock("a", TTL).acquire_timeout(s(40)).await.unwrap());
+}
+
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mistyped_service_name_is_reported_despite_a_hung_sentinel(#[values(0, 1, 2)] hung: usize) {
@@ -98,7 +108,7 @@ async fn mistyped_service_name_is_reported_despite_a_hung_sentinel(#[values(0, 1
     let sentinels = [(); 3].map(|()| start_sentinel(&primary, ""));
     sentinels[hung].pause();
     let redlock = redlock_fred::open([fred_url(&sentinels).replace(MASTER, "typo")]).unwrap();
-    // On a busy machine, a connection attempt can time out before it has asked every Sentinel.
+    // Some connection attempts wait longer for the hung Sentinel, and report only a timeout.
     let start = Instant::now();
     while let error = redlock.try_lock("a", TTL).await.unwrap_err()
         && !error.to_string().contains("sentinelServiceName")
