@@ -35,8 +35,7 @@ pub(crate) fn hide_in_json(json: &mut Value) {
 /// message must not repeat a whole command line with such a word, because [`hide`] recognizes only the
 /// passwords that are in one piece.
 pub(crate) fn may_be_in(word: &str) -> bool {
-    let mut parameters = word.split(['?', '&']).skip(1).filter_map(|parameter| parameter.split_once('='));
-    word.contains('@') || word.contains("pass=") || parameters.any(|(name, _)| is_password_parameter(name))
+    word.contains('@') || word.contains("pass=") || !secrets_in(word).is_empty()
 }
 
 /// One way in which a message can spell a login or a password.
@@ -60,12 +59,12 @@ fn secrets_in(word: &str) -> Vec<Secret> {
             let min_len = value.find(':').map_or(value.len(), |colon| colon + 1);
             secrets.push(Secret { label: "://".to_owned(), value, min_len });
         }
-        for (start, _) in url.match_indices(['?', '&']) {
-            let Some((key, rest)) = url[start..].split_once('=') else { continue };
-            if is_password_parameter(&key[1..]) {
-                let values = spellings(rest.split('&').next().unwrap_or_default());
-                secrets.extend(values.map(|value| Secret { label: format!("{key}="), value, min_len: 1 }));
-            }
+    }
+    for (start, _) in word.match_indices(['?', '&']) {
+        let Some((key, rest)) = word[start..].split_once('=') else { continue };
+        if is_password_parameter(&key[1..]) {
+            let values = spellings(rest.split('&').next().unwrap_or_default());
+            secrets.extend(values.map(|value| Secret { label: format!("{key}="), value, min_len: 1 }));
         }
     }
     secrets
@@ -116,9 +115,11 @@ impl Secret {
     }
 }
 
-/// Returns whether the query parameter `name` contains a password in a Redis or PostgreSQL URL.
+/// Returns whether `name` is a query parameter for a password, such as `pass` or `sentinelPassword`. The
+/// short form must be a whole word, so that `bypass` does not match.
 fn is_password_parameter(name: &str) -> bool {
-    ["pass", "password", "sentinelpassword", "sslpassword"].contains(&name.to_lowercase().as_str())
+    let name = name.to_lowercase();
+    name.ends_with("password") || name.rsplit(['_', '-', '.']).next() == Some("pass")
 }
 
 #[cfg(test)]
@@ -136,6 +137,7 @@ mod tests {
             ("postgres://app:pä@db/a@b", "postgres://***@db/a@b"),
             ("postgres://app:p/w@db/a", "postgres://***@db/a"),
             ("compass=north https://a?pass=nope", "compass=north https://a?pass=***"),
+            ("unix:/a?db_pass=pw&keyPassword=pw&bypass=1", "unix:/a?db_pass=***&keyPassword=***&bypass=1"),
             ("redis://a:6379", "redis://a:6379"),
             ("redis://@a?pass=", "redis://@a?pass="),
         ] {

@@ -88,8 +88,8 @@ pub(crate) async fn run(arguments: &Run, output: &Output) -> Result<u8, Failure>
     })
 }
 
-/// Tells the user that the lock is held. A key without an expiry or an enclosing run blocks this run every
-/// time, so `--quiet` hides neither.
+/// Tells the user that the lock is held. Even with `--quiet`, this function reports a key without an expiry
+/// or a deadlock, because those block every run.
 async fn report_refusal(arguments: &Run, nodes: &[RedisBackend], error: &Error, output: &Output) {
     let Some(report) = error.report() else { return };
     if !arguments.quiet || report.non_expiring_key().is_some() {
