@@ -72,7 +72,7 @@ pub(super) async fn an_extension_lengthens_the_ttl(case: Case<'_>) -> Outcome {
     let long = case.ttl + Duration::from_millis(1_290);
     for (label, old_ttl, new_ttl, rounding) in [
         ("key", case.ttl, 2 * case.ttl, Duration::ZERO),
-        ("long", long * 3 / 4, long, Duration::from_secs(1)),
+        ("long", long - Duration::from_millis(370), long, Duration::from_secs(1)),
     ] {
         let key = case.name(label);
         let acquired = a.acquire(&key, old_ttl).await;

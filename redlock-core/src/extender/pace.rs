@@ -10,13 +10,13 @@ use std::time::Duration;
 /// The result of one extension.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// A quorum confirmed the extension after this time.
+    /// A quorum confirmed the extension. The field is how long that took.
     Extended(Duration),
     /// The extension failed, but wrote the keys to a node that never had them, so the next try may succeed.
     Repaired,
     /// Enough nodes replied, but too few of them confirmed the extension.
     Denied,
-    /// The extension failed after this time, because too few nodes voted.
+    /// Too few nodes voted. The field is how long the extension waited.
     Unanswered(Duration),
 }
 
@@ -45,7 +45,7 @@ impl Pace {
         self.round_trip * 5 / 4
     }
 
-    /// Returns a time within which the quorum is not expected to reply, or zero if none is known.
+    /// Returns the longest timeout that has proved too short, or zero if none is known.
     pub(super) fn insufficient_timeout(&self) -> Duration {
         self.insufficient_timeout
     }
@@ -62,7 +62,7 @@ impl Pace {
         shortest_timeout: Duration,
     ) {
         let is_unloaded = others < MIN_CONCURRENCY;
-        // One long queue delays many extensions, which together must not lower the limit to its minimum.
+        // Stop at half of `others`, because every extension in one long queue reports the same delay.
         let lowered = if self.limit > others / 2 { self.limit - 1 } else { self.limit };
         let limit = match outcome {
             Outcome::Extended(took) => {
@@ -77,7 +77,7 @@ impl Pace {
                 }
                 let spare_time = timeout.saturating_sub(self.unloaded_round_trip).min(shortest_timeout);
                 if took > self.unloaded_round_trip + spare_time / 4 {
-                    // In quiet times, the limit grows far beyond the number of extensions in flight.
+                    // The limit may have grown far beyond what was in flight, so cut it to twice that number.
                     lowered.min(2 * others)
                 } else {
                     self.limit + 1

@@ -340,7 +340,7 @@ async fn slow_handshake_completes_after_waiting_requests_time_out() {
 /// block the others. If all servers are slower than that, the node must allow more time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_connects_even_if_handshakes_take_over_a_second() {
-    let (_cluster, proxies) = Cluster::start_behind_proxies(2, &[]);
+    let (_cluster, proxies) = Cluster::start_behind_proxies(2, &["--cluster-node-timeout", "600000"]);
     proxies.iter().for_each(|proxy| proxy.delay_logins(Duration::from_millis(1_500)));
     let url = proxies[0].url();
     let nodes = [

@@ -95,7 +95,7 @@ fn dropped_replies(proxies: &[Proxy]) -> usize {
 async fn acquire_resent_by_a_cluster_client_succeeds_without_extending_the_ttl(
     #[values(None, Some(3))] retries: Option<u32>,
 ) {
-    let (cluster, proxies) = Cluster::start_behind_proxies(3, &[]);
+    let (cluster, proxies) = Cluster::start_behind_proxies(3, &["--cluster-node-timeout", "600000"]);
     let connect = async |response_timeout| {
         let client =
             ClusterClientBuilder::new(proxies.iter().map(Proxy::url)).response_timeout(response_timeout);
@@ -170,7 +170,7 @@ async fn standalone_node_does_not_resend_after_a_lost_reply() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_node_does_not_resend_after_a_lost_reply() {
-    let (_cluster, proxies) = Cluster::start_behind_proxies(3, &[]);
+    let (_cluster, proxies) = Cluster::start_behind_proxies(3, &["--cluster-node-timeout", "600000"]);
     let node = RedisBackend::open_cluster(proxies.iter().map(Proxy::url)).unwrap();
     assert_no_retransmission(&proxies, &node).await;
 }
