@@ -213,7 +213,8 @@ fn smol_callers_continue_while_all_tokio_workers_are_blocked() {
     let (unblock, is_unblocked) = std::sync::mpsc::channel::<()>();
     runtime.spawn(async move { (is_blocked.send(()), is_unblocked.recv()) });
     blocked.recv().unwrap();
-    let result = smol::block_on(redlock.using("on smol", TTL, |_| async {}).into_future());
+    // A retry could succeed even on a shared connection, by replacing it.
+    let result = smol::block_on(redlock.using("on smol", TTL, |_| async {}).max_attempts(1).into_future());
     drop(unblock);
     result.unwrap();
 }
