@@ -1,6 +1,6 @@
 //! The `held` row, which measures the cost of keeping many locks alive: the memory per lock, and the CPU time
 //! needed to extend the locks. A worker process holds the locks, so that the other rows do not affect its
-//! memory usage. The row also measures how many locks one process can keep alive.
+//! memory usage. The `capacity` row measures how many locks one process can keep alive.
 
 use std::{
     fs,
@@ -34,7 +34,7 @@ pub(crate) struct Held {
 
 /// Measures 100,000 locks on stub nodes that grant every request, and 10,000 locks on real servers. Each
 /// measurement must outlast the TTL, so this row runs only one round.
-pub(crate) fn held(plan: &Plan) -> Vec<Line> {
+pub(crate) fn held(_: &Plan) -> Vec<Line> {
     let order = Order::Hold { locks: 100_000, ttl: Duration::from_secs(30) };
     let many: Held = Worker::start(&[]).call(&order);
 
@@ -43,8 +43,6 @@ pub(crate) fn held(plan: &Plan) -> Vec<Line> {
     let (mut worker, used_before) = (Worker::start(&urls(&servers)), used());
     let fewer: Held = worker.call(&Order::Hold { locks: 10_000, ttl: Duration::from_secs(10) });
     let node_bytes = (used() - used_before) / 10_000.0;
-    drop((worker, servers));
-    let [redis_rs, fred] = [Adapter::RedisRs, Adapter::Fred].map(|adapter| plan.block_on(capacity(adapter)));
     vec![
         Line::new(
             "100,000 locks kept alive: client memory per lock, excluding its name",
@@ -61,13 +59,20 @@ pub(crate) fn held(plan: &Plan) -> Vec<Line> {
             " B",
             vec![node_bytes],
         ),
+    ]
+}
+
+/// Measures the capacity of one process with each adapter. This takes minutes, so the row runs one round.
+pub(crate) fn capacity(plan: &Plan) -> Vec<Line> {
+    let [redis_rs, fred] = [Adapter::RedisRs, Adapter::Fred].map(|adapter| plan.block_on(most_kept(adapter)));
+    vec![
         Line::new("locks that one process keeps alive, TTL 10 s", "", vec![redis_rs as f64]),
         Line::new("locks that one process keeps alive with fred, TTL 10 s", "", vec![fred as f64]),
     ]
 }
 
 /// Adds locks in steps of 20,000, up to a million, and returns the highest number that survived for two TTLs.
-async fn capacity(adapter: Adapter) -> usize {
+async fn most_kept(adapter: Adapter) -> usize {
     let servers = Server::start_some(3);
     let redlock = adapter.manager(&servers).build().expect("the list of servers is valid");
     let lock = async |number| redlock.lock(name("lock", number), TTL).await.map(Lock::keep_alive);

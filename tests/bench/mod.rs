@@ -134,6 +134,8 @@ const ROWS: &[Row] = &[
     ("fencing", sharing::fencing),
     ("sharing", sharing::sharing),
     ("overload", overload::overload),
+    // This row comes last, because the release of its locks would slow down the next row.
+    ("capacity", held::capacity),
 ];
 /// The default number of rounds. A run with fewer rounds updates the docs only if `--write` is given.
 const ROUNDS: usize = 7;

@@ -47,6 +47,8 @@ const SHOWN: &[&str] = &[
     "64 tasks, with a fencing token: throughput, relative to a plain lock",
     "one task, `lock_any` of 16 names with 15 held: latency (p50), relative to a plain lock",
     "one task, a shared lock: latency (p50), relative to a plain lock",
+    "locks that one process keeps alive, TTL 10 s",
+    "locks that one process keeps alive with fred, TTL 10 s",
 ];
 
 #[cfg(test)]
