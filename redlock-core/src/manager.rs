@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::{
     queue::{Waiters, reservations::Reservations},
     round::nodes::Nodes,
+    rules::repeats::LateCalls,
 };
 
 /// The nodes of a lock manager, and the local state that coordinates its concurrent calls.
@@ -17,10 +18,17 @@ pub(crate) struct Manager {
     pub(crate) waiters: Arc<Waiters>,
     /// The names that `lock_any` and semaphore calls are currently trying to acquire.
     pub(crate) reservations: Reservations,
+    /// The counts of the calls that were polled too late, which decide how often such calls may repeat.
+    pub(crate) late_calls: LateCalls,
 }
 
 impl Manager {
     pub(crate) fn new(nodes: Nodes) -> Self {
-        Self { nodes: Arc::new(nodes), waiters: Arc::default(), reservations: Reservations::default() }
+        Self {
+            nodes: Arc::new(nodes),
+            waiters: Arc::default(),
+            reservations: Reservations::default(),
+            late_calls: LateCalls::default(),
+        }
     }
 }

@@ -8,4 +8,5 @@ pub(crate) mod drift;
 pub(crate) mod fence;
 pub(crate) mod quorum;
 pub(crate) mod renewal;
+pub(crate) mod repeats;
 pub(crate) mod retry;

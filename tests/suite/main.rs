@@ -100,6 +100,7 @@ mod in_memory {
     mod assumptions;
     mod bounds;
     mod cleanup;
+    mod combinators;
     mod contention;
     mod duplicate_servers;
     mod errors;
