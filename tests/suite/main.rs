@@ -51,6 +51,8 @@ mod modules;
 
 /// Tests on tokio and smol, including runtimes that stall or shut down and threads that exit.
 mod runtimes {
+    mod child_process;
+    mod exit;
     mod shutdown;
     mod smol;
     mod thread_end;

@@ -33,7 +33,7 @@ use super::{
 use crate::{
     backend::{BackendError, BackendErrorKind},
     formatting::panic_text,
-    runtime::{BoxFuture, Runtime, within},
+    runtime::{BoxFuture, ConnectingOn, Runtime, within},
 };
 
 /// A client library's connection, which a [`Node`](super::Node) uses to send commands.
@@ -124,6 +124,8 @@ pub(super) struct Link<C: ClientConnection> {
     /// The function that opens a new connection. It is `None` for a caller-managed connection, which the link
     /// never replaces.
     connect: Option<Connect<C>>,
+    /// Where a caller-managed connection may be connecting by itself. All links of a node share this value.
+    connecting_on: Option<Arc<ConnectingOn>>,
     pub(super) leads_to: LeadsTo,
     state: Mutex<State<C>>,
     /// Locked by a connection attempt that keeps running after `CONNECT_TIMEOUT`. Only one attempt can hold
@@ -226,8 +228,9 @@ impl<C: ClientConnection> Link<C> {
     }
 
     /// Creates a link that uses a caller-managed connection, and never replaces that connection.
-    pub(super) fn caller_managed(connection: C, leads_to: LeadsTo) -> Self {
-        Self::from_parts(None, ConnectionState::Open(connection), 1, leads_to, None)
+    pub(super) fn caller_managed(connection: C, leads_to: LeadsTo, connecting_on: Arc<ConnectingOn>) -> Self {
+        let link = Self::from_parts(None, ConnectionState::Open(connection), 1, leads_to, None);
+        Self { connecting_on: Some(connecting_on), ..link }
     }
 
     fn from_parts(
@@ -251,6 +254,7 @@ impl<C: ClientConnection> Link<C> {
         let dialect = if leads_to == LeadsTo::Cluster { Dialect::scripts() } else { Dialect::new() };
         Self {
             connect,
+            connecting_on: None,
             leads_to,
             state: Mutex::new(state),
             overdue_attempt: Default::default(),
@@ -314,6 +318,12 @@ impl<C: ClientConnection> Link<C> {
         (self.is_caller_managed() || !open.is_closed() && !state.reconnect.is_silent(now)).then_some(open)
     }
 
+    /// Returns whether a request could make a caller-managed connection panic. The link's state must be
+    /// unlocked, because the check can spawn a task.
+    fn is_orphaned(&self) -> bool {
+        self.connecting_on.as_deref().is_some_and(ConnectingOn::forbids_request)
+    }
+
     /// Stops trusting the connection with this number, after one of its replies did not match its command.
     ///
     /// Replies are matched to commands by their order, so later replies may also belong to the wrong
@@ -368,6 +378,9 @@ impl<C: ClientConnection> Link<C> {
         now: Instant,
         accept: impl FnOnce(&KnownServer) -> bool,
     ) -> Option<(u64, C)> {
+        if self.is_orphaned() {
+            return None;
+        }
         let state = self.state();
         let connection = self.usable_connection(&state, now).filter(|_| accept(&state.server))?;
         Some((state.connection_count, connection.clone()))
@@ -390,6 +403,9 @@ impl<C: ClientConnection> Link<C> {
         hash: Option<&str>,
         deadline: Deadline,
     ) -> Result<Route<C>, BackendError> {
+        if self.is_orphaned() {
+            return Err(closed_error());
+        }
         let now = deadline.start;
         let mut state = self.state();
         if let Some(connection) = self.usable_connection(&state, now) {
@@ -437,6 +453,12 @@ impl<C: ClientConnection> Link<C> {
     /// replies.
     fn receive(&self, number: u64, reply: Result<Value, BackendError>) -> Result<Value, BackendError> {
         let server_error = if let Ok(Value::Error(text)) = &reply { Some(classify(text)) } else { None };
+        // Other errors, such as a timeout, do not show whether the client is connected.
+        if let Some(connecting_on) = &self.connecting_on
+            && reply.as_ref().err().is_none_or(BackendError::is_disconnected)
+        {
+            connecting_on.record(reply.is_ok());
+        }
         let mut state = self.state();
         let is_replaced = number != state.connection_count;
         if number != NO_CONNECTION && number <= state.untrusted_up_to {

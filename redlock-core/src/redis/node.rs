@@ -34,7 +34,7 @@ use crate::{
         watch::Watch,
     },
     resources::Resources,
-    runtime::PerRuntime,
+    runtime::{ConnectingOn, PerRuntime},
 };
 
 /// A complete [`LockBackend`] for a Redis or Valkey server, built on any client library.
@@ -93,7 +93,10 @@ impl<C: ClientConnection> Node<C> {
     /// The node therefore does not ask the server for its identity or uptime, and cannot report them. The
     /// node cannot watch keys either.
     pub fn over(connection: C, leads_to: LeadsTo) -> Self {
-        let links = PerRuntime::new(move || Link::caller_managed(connection.clone(), leads_to));
+        let connecting_on = Arc::new(ConnectingOn::here());
+        let links = PerRuntime::new(move || {
+            Link::caller_managed(connection.clone(), leads_to, connecting_on.clone())
+        });
         Self { links: Arc::new(links), has_ever_connected: Arc::new(true.into()), name: None }
     }
 

@@ -13,22 +13,27 @@ use futures_util::{
 use crate::{
     resources::Resources,
     round::{node::Node, nodes::Nodes},
-    runtime::BoxFuture,
+    runtime::{BoxFuture, Origin},
     token::Token,
 };
 
-/// Returns a future that runs `request` for each node, until all have finished or `timeout` has passed.
-/// Unresponsive nodes are skipped, because requests to them would only pile up.
+/// Returns a future that runs `request` for each node, until all have finished, `timeout` has passed or their
+/// runtime has shut down. Unresponsive nodes are skipped, because requests to them would only pile up.
 pub(crate) fn for_each_responsive_node(
     nodes: &Nodes,
     timeout: Duration,
     request: impl Fn(Arc<Node>) -> BoxFuture<()>,
 ) -> BoxFuture<()> {
-    let requests = join_all(nodes.iter().filter(|node| !node.is_unresponsive()).cloned().map(request));
+    let mut requests = join_all(nodes.iter().filter(|node| !node.is_unresponsive()).cloned().map(request));
     let (runtime, background) = (nodes.runtime().clone(), nodes.settings().background.clone());
     Box::pin(async move {
         let _background = background;
-        select(requests, runtime.sleep(timeout)).await;
+        let origin = Origin::here();
+        let until_moved = poll_fn(|cx| match origin.has_moved() {
+            true => Poll::Ready(()),
+            false => requests.poll_unpin(cx).map(drop),
+        });
+        select(until_moved, runtime.sleep(timeout)).await;
     })
 }
 

@@ -63,6 +63,9 @@ impl<'a> NodeRequest<'a> {
     /// A panic in the backend is reported as a failure of this node, so that it cannot end the round before
     /// the other nodes have been handled.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Finished> {
+        if self.started.as_ref().is_some_and(|started| started.in_flight.origin.has_moved()) {
+            return Poll::Ready(self.time_out());
+        }
         let Self { node, nodes, request, started } = self;
         if started.is_none()
             && let Err(outcome) = request.begin(node, nodes)
@@ -113,7 +116,8 @@ impl<'a> NodeRequest<'a> {
         Poll::Ready(finished)
     }
 
-    /// Cancels the request because its timeout has expired, and reports the node as failed.
+    /// Cancels the request because its timeout has expired or its runtime has gone, and reports the node as
+    /// failed.
     pub(crate) fn time_out(&mut self) -> Finished {
         let timeout_error = catch_unwind(AssertUnwindSafe(|| {
             if let Some(started) = &mut self.started {

@@ -15,7 +15,7 @@ mod library_runtime;
 mod timer;
 mod values;
 
-pub(crate) use self::library_runtime::Origin;
+pub(crate) use self::library_runtime::{ConnectingOn, Origin};
 pub(super) use self::values::RuntimeValues;
 
 /// The [`Runtime`] for tokio.
@@ -57,7 +57,8 @@ pub(super) use self::values::RuntimeValues;
 ///
 /// The library starts a thread named `redlock` when it first needs one. This thread has three jobs:
 ///
-/// * It finishes the background work of a runtime that has shut down.
+/// * It finishes the background work of a runtime that has shut down. If you manage a server's connection
+///   yourself, the thread skips that server if the connection was broken or had never delivered a reply.
 /// * It runs background work that starts outside any runtime, for example when a plain thread drops a lock.
 ///   The exception is a `TokioRuntime` that was created for a multi-thread tokio runtime, which sends such
 ///   work to that tokio runtime instead.
@@ -179,9 +180,11 @@ impl Runtime for TokioRuntime {
     }
 
     fn spawn_eagerly(&self, task: BoxFuture<()>) {
-        // Redis clients cannot send requests outside a tokio runtime, so the initial poll is skipped there.
-        let is_inside = Handle::try_current().is_ok();
-        let task = if is_inside { poll_once(task) } else { Some(task) };
+        // Skip the initial poll outside a tokio runtime, where Redis clients cannot send requests, and in a
+        // runtime that is shutting down, where their timers can panic.
+        let can_send =
+            Handle::try_current().is_ok_and(|current| !library_runtime::is_shutting_down(&current));
+        let task = if can_send { poll_once(task) } else { Some(task) };
         task.into_iter().for_each(|task| self.spawn(task));
     }
 }

@@ -8,11 +8,8 @@
 use std::{
     any::Any,
     cell::RefCell,
-    env,
     future::IntoFuture,
-    io,
-    process::{Command, Stdio},
-    thread,
+    io, thread,
     time::{Duration, Instant},
 };
 
@@ -22,10 +19,10 @@ use redlock_tests::harness::sim_runtime::poll_once;
 use rstest::rstest;
 use tracing::Level;
 
+use super::child_process::in_child_process;
+
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
-/// The environment variable that tells the test that it is running in the child process.
-const CHILD_PROCESS_VARIABLE: &str = "REDLOCK_TEST_THREAD_END";
 
 thread_local! {
     static HELD: RefCell<Option<Box<dyn Any>>> = const { RefCell::new(None) };
@@ -45,18 +42,7 @@ fn lock_in_a_thread_local_is_released_when_the_thread_exits(
     #[values(Held::Lock, Held::KeepAlive, Held::Expired, Held::Request)] held: Held,
     #[values("current-thread", "multi-thread", "ended", "smol")] runtime: &str,
 ) {
-    if env::var_os(CHILD_PROCESS_VARIABLE).is_some() {
-        return run_in_child_process(held, runtime);
-    }
-    let name = thread::current().name().unwrap().to_owned();
-    let mut child = Command::new(env::current_exe().unwrap());
-    let child =
-        child.args(["--exact", &name, "--nocapture"]).env(CHILD_PROCESS_VARIABLE, "1").stdin(Stdio::null());
-    // Turn backtraces off. The child catches some panics, and printing a backtrace for each would read the
-    // debug information of the whole test binary.
-    let output = child.env("RUST_BACKTRACE", "0").output().unwrap();
-    let printed = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && printed.contains("1 passed"), "{}: {printed}", output.status);
+    in_child_process(|| run_in_child_process(held, runtime));
 }
 
 /// Runs one case in the child process: lets a thread exit with a value in its thread-local, and waits until

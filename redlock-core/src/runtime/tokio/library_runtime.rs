@@ -7,7 +7,7 @@ use std::{
     future::{Future, pending},
     pin::Pin,
     process,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll},
     thread,
 };
@@ -90,15 +90,49 @@ impl Origin {
     /// Returns whether the runtime on which the request started has shut down or is shutting down. Only the
     /// task that runs the request may call this method, because it inspects the current thread.
     pub(crate) fn has_ended(&self) -> bool {
-        // A task moves to the library's runtime only after its original runtime has shut down.
-        let has_moved = IS_LIBRARY_THREAD.get() && !self.on_library_thread;
-        has_moved || Handle::try_current().is_ok_and(|current| is_shutting_down(&current))
+        self.has_moved() || Handle::try_current().is_ok_and(|current| is_shutting_down(&current))
+    }
+
+    /// Returns whether the request's task has moved to the library's runtime, as it does when its original
+    /// runtime shuts down. The backend's future must then be dropped without another poll, because it may hold
+    /// a timer of the original runtime, and polling that timer would panic.
+    pub(crate) fn has_moved(&self) -> bool {
+        IS_LIBRARY_THREAD.get() && !self.on_library_thread
+    }
+}
+
+/// Records the runtime on which a caller-managed client may be connecting.
+///
+/// A client such as redis-rs's `ConnectionManager` makes every new request poll its current connection
+/// attempt. That attempt holds a timer, so even a new request panics once the attempt's runtime has shut down.
+pub(crate) struct ConnectingOn(Mutex<Option<Handle>>);
+
+impl ConnectingOn {
+    /// Assumes that the client is connecting on the caller's runtime, because a client can connect lazily.
+    pub(crate) fn here() -> Self {
+        Self(Mutex::new(Handle::try_current().ok()))
+    }
+
+    /// Records whether a request on the caller's runtime found the client connected.
+    pub(crate) fn record(&self, is_connected: bool) {
+        *self.runtime() = if is_connected { None } else { Handle::try_current().ok() };
+    }
+
+    /// Returns whether the caller is the library's thread, and the client may be connecting on a runtime that
+    /// has shut down. The application's own calls are never held back, because the client may still work.
+    pub(crate) fn forbids_request(&self) -> bool {
+        let runtime = IS_LIBRARY_THREAD.get().then(|| self.runtime().clone()).flatten();
+        runtime.as_ref().is_some_and(is_shutting_down)
+    }
+
+    fn runtime(&self) -> MutexGuard<'_, Option<Handle>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Returns whether `runtime` is shutting down. Such a runtime drops new tasks immediately, so this function
 /// spawns a task that never completes and checks whether the task is already finished.
-fn is_shutting_down(runtime: &Handle) -> bool {
+pub(super) fn is_shutting_down(runtime: &Handle) -> bool {
     let task = runtime.spawn(pending::<()>());
     let is_dropped = task.is_finished();
     task.abort();
