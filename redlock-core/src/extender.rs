@@ -2,11 +2,9 @@
 //!
 //! A lock manager has one [`Extender`] per async runtime, and its single task serves all registered locks
 //! with one timer. The task starts with the first lock and exits when no lock is left. `pace.rs` limits the
-//! number of extensions in flight. If more extensions are due than the limit allows, the locks that are
-//! closest to expiring go first, and the locks that probably cannot be saved go last.
+//! number of extensions in flight, and `schedule.rs` decides their order.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
     fmt,
     future::{poll_fn, ready},
     panic::AssertUnwindSafe,
@@ -21,10 +19,14 @@ use futures_util::{
     stream::FuturesUnordered,
 };
 
-use self::pace::{Outcome, Pace};
+use self::{
+    pace::Outcome,
+    schedule::{Schedule, ScheduledLock},
+};
 use crate::{rules::renewal::Renewal, runtime::BoxFuture, settings::Settings};
 
 pub(crate) mod pace;
+mod schedule;
 
 /// A lock that the background task can extend.
 pub(crate) trait Extendable: fmt::Debug + Send + Sync {
@@ -51,109 +53,6 @@ pub(crate) struct NextExtension {
 pub(crate) struct Extender {
     settings: Arc<Settings>,
     state: Mutex<Schedule>,
-}
-
-/// The registered locks and the order of their extensions, shared by the guards and the background task.
-#[derive(Debug, Default)]
-struct Schedule {
-    /// All registered locks, by ID. Each lock is also in `upcoming`, `overdue` or `doubtful`, unless its
-    /// extension is in flight.
-    locks: BTreeMap<u64, ScheduledLock>,
-    last_id: u64,
-    /// The IDs of the locks whose extension is not due yet, ordered by the time at which it becomes due.
-    upcoming: BTreeSet<(Instant, u64)>,
-    /// The IDs of the locks whose extension is due but has not started, ordered by the time at which the lock
-    /// expires.
-    overdue: BTreeSet<(Instant, u64)>,
-    /// The locks that were moved out of `overdue` because their extension would probably fail. They get only
-    /// the spare capacity, so that they cannot make other locks expire too.
-    doubtful: BTreeSet<(Instant, u64)>,
-    /// The IDs of all locks, ordered by their node timeout.
-    timeouts: BTreeSet<(Duration, u64)>,
-    /// The number of extensions that have succeeded.
-    successes: u64,
-    pace: Pace,
-    /// Whether the background task has been spawned and has not yet exited or been dropped.
-    has_task: bool,
-    /// The time for which the task has set its timer, or `None` if no extension is upcoming.
-    wake_at: Option<Instant>,
-    /// The task's waker. It is used when a new lock is due before `wake_at`, and when the last lock is
-    /// removed.
-    waker: Option<Waker>,
-}
-
-impl Schedule {
-    fn remove(&mut self, id: u64) -> Option<ScheduledLock> {
-        let scheduled = self.locks.remove(&id)?;
-        let NextExtension { due, deadline, timeout } = scheduled.next;
-        self.upcoming.remove(&(due, id));
-        self.overdue.remove(&(deadline, id));
-        self.doubtful.remove(&(deadline, id));
-        self.timeouts.remove(&(timeout, id));
-        Some(scheduled)
-    }
-
-    /// Records the outcome of a lock's extension, and schedules its next extension.
-    fn reschedule(&mut self, id: u64, outcome: Outcome, next: NextExtension) {
-        let Some(scheduled) = self.locks.get_mut(&id) else { return };
-        let shortest_timeout = self.timeouts.first().map_or(next.timeout, |(timeout, _)| *timeout);
-        let insufficient_timeout = self.pace.insufficient_timeout();
-        self.pace.record(outcome, scheduled.others_in_flight, next.timeout, shortest_timeout);
-        if self.pace.insufficient_timeout() < insufficient_timeout {
-            // The quorum has recovered, so the doubtful locks may be promising again.
-            self.overdue.append(&mut self.doubtful);
-        }
-        if let Outcome::Extended(_) = outcome {
-            self.successes += 1;
-            (scheduled.is_failing, scheduled.successes_at_failure) = (false, None);
-        } else {
-            // Two failures in a row count against a lock only if other locks were extended in between.
-            // Otherwise the cause is an outage, which affects all locks alike.
-            let earlier = scheduled.successes_at_failure.replace(self.successes);
-            scheduled.is_failing =
-                outcome == Outcome::Denied || earlier.is_some_and(|count| count < self.successes);
-        }
-        (scheduled.next, scheduled.abort_handle) = (next, None);
-        self.upcoming.insert((next.due, id));
-    }
-
-    /// Chooses the lock to extend next, removes it from the locks that are due, and returns its ID.
-    fn take_most_urgent(&mut self, now: Instant) -> Option<u64> {
-        // An expired lock needs no request, so reporting its loss does not delay the other locks.
-        if self.doubtful.first().is_some_and(|(deadline, _)| *deadline <= now) {
-            return self.doubtful.pop_first().map(|(_, id)| id);
-        }
-        let replied_by = now + self.pace.time_needed();
-        let is_promising = |lock: &ScheduledLock| {
-            lock.next.deadline >= replied_by
-                && !lock.is_failing
-                && lock.next.timeout > self.pace.insufficient_timeout()
-        };
-        while let Some((deadline, id)) = self.overdue.pop_first() {
-            if self.locks.get(&id).is_some_and(is_promising) {
-                return Some(id);
-            }
-            self.doubtful.insert((deadline, id));
-        }
-        let next = *self.doubtful.range((replied_by, 0)..).next().or(self.doubtful.last())?;
-        self.doubtful.take(&next).map(|(_, id)| id)
-    }
-}
-
-/// A registered lock and the state of its extensions.
-#[derive(Clone, Debug)]
-struct ScheduledLock {
-    lock: Arc<dyn Extendable>,
-    renewal: Renewal,
-    next: NextExtension,
-    /// The value of `Schedule::successes` when the lock's latest extension failed, or `None` if it succeeded.
-    successes_at_failure: Option<u64>,
-    /// Whether the next extension will probably fail too.
-    is_failing: bool,
-    /// How many other extensions were in flight when the lock's latest extension started.
-    others_in_flight: usize,
-    /// The handle that cancels the lock's extension, while an extension is in flight.
-    abort_handle: Option<AbortHandle>,
 }
 
 impl Extender {
