@@ -118,3 +118,82 @@ const MAX_CONCURRENCY: usize = 512;
 /// The initial value and the lower bound of the limit on extensions in flight. The limit falls back to this
 /// value while the nodes are unresponsive.
 pub(super) const MIN_CONCURRENCY: usize = 16;
+
+#[cfg(test)]
+mod tests {
+    use super::{Outcome::*, *};
+
+    const TIMEOUT: Duration = ms(500);
+
+    const fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    /// Returns a pace with a limit of 100, which has measured a distance of 100 ms.
+    fn pace() -> Pace {
+        Pace { limit: 100, round_trip: ms(100), unloaded_round_trip: ms(100), ..Pace::default() }
+    }
+
+    /// Returns the pace after `count` equal extensions, each of which started while `others` were in flight.
+    fn after(count: usize, outcome: Outcome, others: usize) -> Pace {
+        let mut pace = pace();
+        (0..count).for_each(|_| pace.record(outcome, others, TIMEOUT, TIMEOUT));
+        pace
+    }
+
+    #[test]
+    fn timely_replies_raise_the_limit_up_to_its_maximum() {
+        for outcome in [Extended(ms(200)), Repaired, Denied] {
+            assert_eq!([1, 1_000].map(|count| after(count, outcome, 99).limit()), [101, 512], "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn queueing_and_timeouts_lower_the_limit_to_half_of_the_load() {
+        for outcome in [Extended(ms(201)), Unanswered(TIMEOUT)] {
+            assert_eq!([1, 1_000].map(|count| after(count, outcome, 80).limit()), [99, 40], "{outcome:?}");
+            assert_eq!(after(1_000, outcome, 20).limit(), MIN_CONCURRENCY, "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn queueing_cuts_an_unused_limit_to_twice_the_load() {
+        assert_eq!(after(1, Extended(ms(201)), 20).limit(), 40);
+    }
+
+    #[test]
+    fn slow_replies_count_as_distance_only_while_few_extensions_are_in_flight() {
+        assert_eq!([15, 16].map(|others| after(1_000, Extended(ms(400)), others).limit()), [512, 16]);
+    }
+
+    #[test]
+    fn lock_with_a_short_timeout_reduces_the_tolerated_queueing() {
+        for (took, limit) in [(125, 101), (126, 99)] {
+            let mut pace = pace();
+            pace.record(Extended(ms(took)), 99, TIMEOUT, ms(100));
+            assert_eq!(pace.limit(), limit);
+        }
+    }
+
+    #[test]
+    fn time_needed_follows_the_round_trip_but_ignores_time_beyond_the_timeout() {
+        let needed = [100, 500, 60_000].map(|took| after(1, Extended(ms(took)), 99).time_needed());
+        assert_eq!(needed, [125, 250, 250].map(ms));
+    }
+
+    #[test]
+    fn timeout_is_insufficient_from_an_unloaded_failure_until_a_faster_success() {
+        let mut pace = pace();
+        for (outcome, others, insufficient) in [
+            (Unanswered(ms(300)), 16, 0),
+            (Unanswered(ms(300)), 15, 300),
+            (Unanswered(ms(100)), 0, 300),
+            (Unanswered(ms(1_500)), 0, 500),
+            (Extended(ms(700)), 0, 500),
+            (Extended(ms(499)), 99, 0),
+        ] {
+            pace.record(outcome, others, TIMEOUT, TIMEOUT);
+            assert_eq!(pace.insufficient_timeout(), ms(insufficient), "{outcome:?}, {others}");
+        }
+    }
+}
