@@ -33,7 +33,20 @@ pub(crate) trait Extendable: fmt::Debug + Send + Sync {
     /// Makes one attempt to extend the lock, and returns its outcome and the timing of the next attempt.
     /// Returns `None` if the lock needs no further extensions, because it is lost or its maximum hold has
     /// passed.
-    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<(Outcome, NextExtension)>>;
+    fn extend_once(
+        self: Arc<Self>,
+        renewal: Renewal,
+        wait: ReplyWait,
+    ) -> BoxFuture<Option<(Outcome, NextExtension)>>;
+}
+
+/// How long an extension waits for its replies.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReplyWait {
+    UntilTimeout,
+    /// The extension also waits during the retry delay that follows its timeout. The retry is not postponed,
+    /// because a backend replaces a silent connection only when it has a request to send.
+    UntilRetry,
 }
 
 /// The timing of a lock's next extension.
@@ -80,6 +93,7 @@ impl Extender {
                 next,
                 successes_at_failure: None,
                 is_failing: false,
+                wait: ReplyWait::UntilTimeout,
                 others_in_flight: 0,
                 abort_handle: None,
             };
@@ -212,7 +226,8 @@ impl Driver {
         scheduled: ScheduledLock,
         abort_registration: AbortRegistration,
     ) -> BoxFuture<(u64, Option<(Outcome, NextExtension)>)> {
-        let extension = AssertUnwindSafe(scheduled.lock.extend_once(scheduled.renewal)).catch_unwind();
+        let extension =
+            AssertUnwindSafe(scheduled.lock.extend_once(scheduled.renewal, scheduled.wait)).catch_unwind();
         let extension = Abortable::new(extension, abort_registration);
         Box::pin(extension.map(move |result| (id, result.ok().and_then(Result::ok).flatten())))
     }
@@ -339,7 +354,11 @@ mod tests {
     }
 
     impl Extendable for TestLock {
-        fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<(Outcome, NextExtension)>> {
+        fn extend_once(
+            self: Arc<Self>,
+            renewal: Renewal,
+            _: ReplyWait,
+        ) -> BoxFuture<Option<(Outcome, NextExtension)>> {
             self.begun.fetch_add(1, Ordering::Relaxed);
             Box::pin(async move {
                 let _ended = Ended(&self.ended);

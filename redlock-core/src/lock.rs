@@ -425,7 +425,7 @@ impl Lock {
     /// `with_outcome` calls this instead of `unlock` if a task still has a [`Lease`] when the closure
     /// finishes. The lock is then released when the last `Lease` is dropped.
     pub(crate) async fn check_and_drop(self) -> Result<UnlockOutcome, Error> {
-        match self.state.extend_within(self.ttl, Duration::MAX, self.hold_until(|until| until.max)).await {
+        match self.state.extend_within(self.ttl, None, self.hold_until(|until| until.max)).await {
             Ok(()) => Ok(UnlockOutcome::Deferred),
             Err(Error::Lost(_)) => Ok(UnlockOutcome::NotHeld),
             Err(error) => Err(error),

@@ -133,6 +133,7 @@ mod in_memory {
     pub(crate) mod restart_guard;
     mod scale;
     mod sharing;
+    mod slow_replies;
     mod split_votes;
     mod turns;
     mod using;

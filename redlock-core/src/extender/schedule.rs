@@ -13,8 +13,8 @@ use std::{
 use futures_util::future::AbortHandle;
 
 use super::{
-    Extendable, NextExtension,
-    pace::{Outcome, Pace},
+    Extendable, NextExtension, ReplyWait,
+    pace::{MIN_CONCURRENCY, Outcome, Pace},
 };
 use crate::rules::renewal::Renewal;
 
@@ -60,7 +60,13 @@ impl Schedule {
 
     /// Records the outcome of a lock's extension, and schedules its next extension.
     pub(super) fn reschedule(&mut self, id: u64, outcome: Outcome, next: NextExtension) {
+        // If all locks can be extended at once, a longer wait cannot delay another lock's extension.
+        let has_few_locks = self.locks.len() <= MIN_CONCURRENCY;
         let Some(scheduled) = self.locks.get_mut(&id) else { return };
+        let was_slow =
+            matches!(outcome, Outcome::Extended(took) | Outcome::Unanswered(took) if took >= next.timeout);
+        scheduled.wait =
+            if was_slow && has_few_locks { ReplyWait::UntilRetry } else { ReplyWait::UntilTimeout };
         let shortest_timeout = self.timeouts.first().map_or(next.timeout, |(timeout, _)| *timeout);
         let insufficient_timeout = self.pace.insufficient_timeout();
         self.pace.record(outcome, scheduled.others_in_flight, next.timeout, shortest_timeout);
@@ -115,6 +121,8 @@ pub(super) struct ScheduledLock {
     pub(super) successes_at_failure: Option<u64>,
     /// Whether the next extension will probably fail too.
     pub(super) is_failing: bool,
+    /// How long the next extension waits for its replies.
+    pub(super) wait: ReplyWait,
     /// How many other extensions were in flight when the lock's latest extension started.
     pub(super) others_in_flight: usize,
     /// The handle that cancels the lock's extension, while an extension is in flight.

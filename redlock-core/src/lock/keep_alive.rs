@@ -11,7 +11,7 @@ use crate::{
         Error,
         reply::{NodeOutcome, NodeReply},
     },
-    extender::{Extendable, ExtenderEntry, NextExtension, pace::Outcome},
+    extender::{Extendable, ExtenderEntry, NextExtension, ReplyWait, pace::Outcome},
     lock::{
         Lock, UnlockOutcome,
         lease::{Lease, LeaseRef, LeaseState},
@@ -50,6 +50,11 @@ use crate::{
 /// together. A failed extension is retried every `ttl / 10`, until an extension succeeds or the lock expires.
 /// If the allowance for [clock drift](crate::RedlockBuilder::drift_factor) exceeds `ttl / 3`, all of these
 /// intervals are shortened, so that each extension is still due before the lock expires.
+///
+/// An extension normally waits for replies until the [node timeout](crate::RedlockBuilder::node_timeout). If
+/// it needs all of that time, the lock's next extension waits `ttl / 10` longer, which is until its own retry
+/// is due. With a TTL of 10 s, the lock therefore survives replies that take up to about 1.5 s. The longer
+/// wait applies only while the lock manager keeps at most 16 locks alive on the async runtime.
 ///
 /// A lock with a long [`min_hold`](crate::LockRequest::min_hold) is extended at the same intervals, even
 /// though it is not about to expire. The reason is that an extension also restores the keys on a server that
@@ -249,7 +254,11 @@ impl fmt::Debug for KeepAlive {
 }
 
 impl Extendable for LeaseState {
-    fn extend_once(self: Arc<Self>, renewal: Renewal) -> BoxFuture<Option<(Outcome, NextExtension)>> {
+    fn extend_once(
+        self: Arc<Self>,
+        renewal: Renewal,
+        wait: ReplyWait,
+    ) -> BoxFuture<Option<(Outcome, NextExtension)>> {
         Box::pin(async move {
             let nodes = &self.nodes;
             let start = nodes.now();
@@ -257,7 +266,12 @@ impl Extendable for LeaseState {
             let remaining = self.valid_until().saturating_duration_since(start);
             let unwritten: Vec<_> =
                 (0..nodes.len()).filter(|node| !self.claim.ledger.may_be_written(*node)).collect();
-            let extended = self.extend_within(ttl, renewal.timeout(remaining), renewal.until()).await;
+            let timeout = nodes.timeout(self.ttl_to_send(ttl, remaining)).min(renewal.timeout(remaining));
+            let longest_wait = match wait {
+                ReplyWait::UntilTimeout => timeout,
+                ReplyWait::UntilRetry => renewal.retry_due(start + timeout) - start,
+            };
+            let extended = self.extend_within(ttl, Some(longest_wait), renewal.until()).await;
             let now = nodes.now();
             let outcome = match &extended {
                 Ok(()) => Outcome::Extended(now - start),
@@ -265,9 +279,10 @@ impl Extendable for LeaseState {
                 Err(Error::NoQuorum(report)) => outcome_of_failure(&report.replies, &unwritten, now - start),
                 Err(_) => Outcome::Denied,
             };
-            let due = match extended {
-                Ok(()) => renewal.next_due(start, |max| nodes.random_up_to(max)),
-                Err(_) => renewal.retry_due(now),
+            let due = match (extended, wait) {
+                (Ok(()), _) => renewal.next_due(start, |max| nodes.random_up_to(max)),
+                (Err(_), ReplyWait::UntilTimeout) => renewal.retry_due(now),
+                (Err(_), ReplyWait::UntilRetry) => renewal.retry_due(now.min(start + timeout)),
             };
             Some((outcome, NextExtension { due, deadline: self.valid_until(), timeout: nodes.timeout(ttl) }))
         })

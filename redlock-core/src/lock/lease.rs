@@ -500,21 +500,26 @@ impl LeaseState {
     /// The extension counts only if a quorum confirms it while the lock is still valid. A failed extension
     /// never lengthens the validity.
     pub(crate) async fn extend(&self, ttl: Ttl) -> Result<(), Error> {
-        self.extend_within(ttl, Duration::MAX, None).await
+        self.extend_within(ttl, None, None).await
     }
 
-    /// Extends the lock like [`LeaseState::extend`], with two more limits. The call waits at most `timeout`
-    /// for replies, and the lock does not become valid beyond `max_hold_end`.
+    /// Extends the lock like [`LeaseState::extend`], with two optional limits. `timeout` replaces the node
+    /// timeout, and the lock does not become valid beyond `max_hold_end`.
     pub(crate) async fn extend_within(
         &self,
         ttl: Ttl,
-        timeout: Duration,
+        timeout: Option<Duration>,
         max_hold_end: Option<Instant>,
     ) -> Result<(), Error> {
         let Claim { resources, token, .. } = &*self.claim;
         let (telemetry, clock) = (self.nodes.telemetry(), &**self.nodes.runtime());
         let call = Call::begin(telemetry, CallKind::Extend, clock, resources, Some(token));
         call.instrument(|| self.run_extension(ttl, timeout, max_hold_end), |()| Outcome::Extended).await
+    }
+
+    /// Returns the TTL that an extension by `ttl` sends, which must also cover the `remaining` validity.
+    pub(crate) fn ttl_to_send(&self, ttl: Ttl, remaining: Duration) -> Ttl {
+        ttl.max(self.nodes.drift().ttl_for(remaining, self.claim.ledger.ttl()))
     }
 
     /// Reports the loss of the lock in the logs and metrics. Only the first report for each lock has an
@@ -531,13 +536,13 @@ impl LeaseState {
     async fn run_extension(
         &self,
         ttl: Ttl,
-        timeout: Duration,
+        timeout: Option<Duration>,
         max_hold_end: Option<Instant>,
     ) -> Result<(), Error> {
         let start = self.nodes.now();
         let deadline = self.valid_until();
-        let left = deadline.saturating_duration_since(start);
-        let ttl = ttl.max(self.nodes.drift().ttl_for(left, self.claim.ledger.ttl()));
+        let ttl = self.ttl_to_send(ttl, deadline.saturating_duration_since(start));
+        let timeout = timeout.unwrap_or_else(|| self.nodes.timeout(ttl));
         let extended = if self.remaining().is_some() {
             held::extend(&self.nodes, &self.claim, self.fence, ttl, start, deadline, timeout).await
         } else {

@@ -1,0 +1,126 @@
+//! Tests kept locks whose extensions are answered after the node timeout, or not at all.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use redlock_core::{
+    Acquire, AcquireReply, BackendError, Error, Extend, LockBackend, LockRequest, MemoryBackend, Release,
+    ReleaseReply, async_trait,
+};
+use redlock_tests::harness::{Harness, ms, s, sim_runtime::SimRuntime};
+use rstest::rstest;
+
+/// Runs `count` jobs of five TTLs, during which every reply takes `delay`.
+fn run_jobs(
+    harness: &Harness,
+    count: usize,
+    ttl: Duration,
+    delay: Duration,
+    configure: fn(LockRequest) -> LockRequest,
+) -> Vec<Result<(), Error>> {
+    let redlock = harness.redlock();
+    let work = async |_| {
+        harness.sleep(10).await;
+        harness.nodes.iter().for_each(|node| node.delay_replies(delay));
+        harness.sleep(5_000 * ttl.as_secs()).await;
+    };
+    let job = |number| configure(redlock.lock(format!("job:{number}"), ttl)).using(work).into_future();
+    harness.run(join_all((0..count).map(job)))
+}
+
+#[rstest]
+#[case::plain(|request| request)]
+#[case::fenced(LockRequest::fenced)]
+#[case::shared(LockRequest::shared)]
+fn job_survives_replies_that_arrive_before_the_retry_is_due(
+    #[case] configure: fn(LockRequest) -> LockRequest,
+    #[values(1, 3)] nodes: usize,
+    #[values(1, 16)] count: usize,
+) {
+    for (ttl, delay) in [(1, 140), (10, 700), (10, 1_490), (30, 4_490), (120, 13_990)] {
+        let results = run_jobs(&Harness::new(nodes), count, s(ttl), ms(delay), configure);
+        assert!(results.iter().all(Result::is_ok), "a TTL of {ttl} s and {delay} ms: {results:?}");
+    }
+}
+
+/// A backend that never answers an extension, and records when each was sent and how long it could wait.
+#[derive(Debug)]
+struct Unanswering {
+    node: MemoryBackend,
+    runtime: SimRuntime,
+    extensions: Mutex<Vec<SentExtension>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SentExtension {
+    at: Duration,
+    timeout: Duration,
+}
+
+#[async_trait]
+impl LockBackend for Unanswering {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+        self.node.acquire(request).await
+    }
+
+    async fn extend(&self, Extend { timeout, .. }: Extend<'_>) -> Result<AcquireReply, BackendError> {
+        self.extensions.lock().unwrap().push(SentExtension { at: self.runtime.elapsed(), timeout });
+        std::future::pending().await
+    }
+
+    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+        self.node.release(request).await
+    }
+
+    fn can_shorten(&self) -> bool {
+        true
+    }
+}
+
+/// Keeps `count` locks alive until they are lost, and returns the extensions that were sent.
+fn unanswered_extensions(count: usize, ttl: Duration, min_hold: Option<Duration>) -> Vec<SentExtension> {
+    Harness::new(1).test(async |harness| {
+        let (node, runtime) = (harness.nodes[0].clone(), harness.runtime.clone());
+        let backend = Arc::new(Unanswering { node, runtime, extensions: Mutex::default() });
+        let redlock = harness.redlock_over(|_| backend.clone());
+        let keep_until_lost = async |number| {
+            let request = redlock.lock(format!("job:{number}"), ttl);
+            let request = if let Some(min_hold) = min_hold { request.min_hold(min_hold) } else { request };
+            request.await.unwrap().keep_alive().lost().await;
+        };
+        join_all((0..count).map(keep_until_lost)).await;
+        backend.extensions.lock().unwrap().clone()
+    })
+}
+
+/// A backend replaces a silent connection only when it sends a request, and only 2 s after the first timeout.
+/// A longer first timeout or a later retry would delay the replacement. Version 0.7.1 sends at these times.
+#[rstest]
+#[case(10, None, 500, &[4_025, 5_525, 7_025, 8_525])]
+#[case(30, None, 1_500, &[12_075, 16_575, 21_075, 25_575])]
+#[case(120, None, 2_000, &[48_301, 62_301, 76_301, 90_301, 104_301, 118_301])]
+#[case::timeout_follows_the_minimum_hold(10, Some(s(30)), 1_312, &[
+    4_025, 6_337, 8_532, 10_616, 12_595, 14_475, 16_259, 17_953, 19_562, 21_089, 22_589, 24_089, 25_589,
+    27_089, 28_589,
+])]
+fn unanswered_extension_is_retried_after_its_node_timeout_and_a_tenth_of_the_ttl(
+    #[case] ttl: u64,
+    #[case] min_hold: Option<Duration>,
+    #[case] first_timeout_millis: u128,
+    #[case] sent_at_millis: &[u128],
+) {
+    let sent = unanswered_extensions(1, s(ttl), min_hold);
+    let times: Vec<_> = sent.iter().map(|extension| extension.at.as_millis()).collect();
+    assert_eq!((sent[0].timeout.as_millis(), &times[..]), (first_timeout_millis, sent_at_millis));
+}
+
+#[rstest]
+#[case(16, ms(1_500))]
+#[case(17, ms(500))]
+fn extensions_wait_longer_only_with_at_most_16_kept_locks(#[case] count: usize, #[case] longest: Duration) {
+    let sent = unanswered_extensions(count, s(10), None);
+    assert_eq!(sent.iter().map(|extension| extension.timeout).max(), Some(longest));
+}
