@@ -30,7 +30,7 @@ pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<Redi
         Err(_) => String::new(),
     };
     if nodes.urls.is_empty()
-        && let Some(line) = env_value.lines().position(comment_hides_address)
+        && let Some(line) = lines(&env_value).position(comment_hides_address)
     {
         output.print(format!(
             "warning: {NODES_VARIABLE}: a `#` in line {} comments out the rest of the line, including \
@@ -40,7 +40,7 @@ pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<Redi
         ));
     }
     if nodes.urls.is_empty()
-        && env_value.trim().strip_suffix(',').is_some_and(|list| !list.contains(['\n', '#']))
+        && env_value.trim().strip_suffix(',').is_some_and(|list| !list.contains(['\n', '\r', '#']))
     {
         output.print(format!(
             "warning: {NODES_VARIABLE} ends with a comma, so the list may have been cut off at a line break; \
@@ -63,7 +63,7 @@ pub(crate) fn open_list(
 ) -> Result<Vec<RedisBackend>, Failure> {
     let (urls, source, how_to_separate): (Vec<&str>, _, _) = if node_options.is_empty() {
         (
-            env_value.lines().flat_map(addresses).collect(),
+            lines(env_value).flat_map(addresses).collect(),
             NODES_VARIABLE,
             "separate nodes with commas or spaces",
         )
@@ -121,6 +121,11 @@ fn split_option(value: &str, open: impl Fn(&str) -> Result<RedisBackend, OpenErr
         return vec![value];
     }
     value.split(',').map(str::trim).collect()
+}
+
+/// Splits `REDLOCK_NODES` into lines, which may end in LF, CRLF or CR.
+fn lines(list: &str) -> impl Iterator<Item = &str> {
+    list.lines().flat_map(|line| line.split('\r'))
 }
 
 /// Returns the addresses in one line of `REDLOCK_NODES`. A word that begins with `#` starts a comment.

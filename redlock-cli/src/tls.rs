@@ -59,8 +59,10 @@ fn read(option: &str, file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>
         let advice = "pass the file's path, not its contents (the value is hidden in case it is a key)";
         Failure::new(USAGE, format!("{option}: cannot read the file: {error}; {advice}"))
     })?;
-    // The parser skips a block whose first line begins with a byte order mark.
+    // The parser skips a block whose first line is indented or begins with a byte order mark.
     let content = String::from_utf8_lossy(&text).replace('\u{feff}', "");
+    let lines = content.split(['\n', '\r']).map(str::trim).filter(|line| !line.is_empty());
+    let content: String = lines.flat_map(|line| [line, "\n"]).collect();
     let lacks_line_break = |line: &str| {
         let header = line.strip_prefix(PEM_START).and_then(|rest| rest.split_once("-----"));
         header.is_some_and(|(_, after_label)| !after_label.trim().is_empty())
@@ -69,7 +71,7 @@ fn read(option: &str, file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>
     // that key is never used.
     if label == KEY_LABEL && content.contains("ENCRYPTED") {
         Err(invalid_file("the key is encrypted; use a key without a passphrase".to_owned()))
-    } else if content.split(['\n', '\r']).any(lacks_line_break) {
+    } else if content.lines().any(lacks_line_break) {
         let advice = "in a shell, put quotes around a variable that contains PEM text";
         Err(invalid_file(format!("the line breaks are missing from the file; {advice}")))
     } else if content.contains(&format!("{label}-----")) {

@@ -214,6 +214,17 @@ fn node_list_warns_only_if_a_comment_hides_a_later_node() {
 }
 
 #[test]
+fn comment_in_the_node_list_ends_at_every_kind_of_line_break() {
+    for line_break in ["\n", "\r\n", "\r"] {
+        let lines = ["127.0.0.1:1", "# the others", "127.0.0.1:2,#b,c", "127.0.0.1:3"];
+        let output = status_of_list(&lines.join(line_break));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(count_nodes(&output), 3, "{line_break:?}: {stderr}");
+        assert!(stderr.contains("a `#` in line 3 "), "{line_break:?}: {stderr}");
+    }
+}
+
+#[test]
 fn node_list_warns_if_it_seems_to_be_cut_off_after_a_comma() {
     for (list, warns) in [
         ("127.0.0.1:1,", true),

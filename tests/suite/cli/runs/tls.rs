@@ -142,6 +142,23 @@ fn client_certificate_is_sent_and_bad_tls_options_are_explained() {
 }
 
 #[test]
+fn indented_certificate_files_work() {
+    let [folder, indented] = [(); 2].map(|()| TempDir::new().unwrap());
+    write_certificates(folder.path());
+    let (_servers, addresses) = start(&files(&folder));
+    let [ca, cert, key] = files(&indented);
+    for (indent, line_end) in [("    ", "\n"), ("\t", " \r\n"), ("  ", "\r")] {
+        for (from, to) in files(&folder).iter().zip(files(&indented)) {
+            let text = fs::read_to_string(from).unwrap();
+            fs::write(to, String::from_iter(text.lines().flat_map(|line| [indent, line, line_end]))).unwrap();
+        }
+        let line = format!("run --cacert {ca} --cert {cert} --key {key} --node rediss://{} x", addresses[0]);
+        let ended = CommandLine::without_nodes(&line).script("echo ran").finish();
+        assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{line_end:?}: {}", ended.err);
+    }
+}
+
+#[test]
 fn unreadable_system_certificates_cause_an_error_that_suggests_a_fix() {
     let folder = TempDir::new().unwrap();
     write_certificates(folder.path());
