@@ -3,14 +3,14 @@
 //! A stream does not poll its calls while its consumer works on a lock, so their attempts are abandoned many
 //! times. The calls have no retries, so they depend on repeating those attempts for free.
 
-use std::{cell::Cell, pin::pin};
+use std::{cell::Cell, pin::pin, time::Duration};
 
 use futures_util::{
     StreamExt as _,
     future::join_all,
     stream::{self, FuturesUnordered},
 };
-use redlock_core::{Error, Lock, LockRequest, Redlock};
+use redlock_core::{Error, Lock, LockRequest, MemoryBackend, Redlock};
 use redlock_tests::harness::{Harness, ms, s};
 use rstest::rstest;
 
@@ -91,10 +91,14 @@ impl Driver {
 fn every_call_on_a_free_name_succeeds(
     #[values(JoinAll, Buffered, BufferUnordered, ForEachConcurrent, SelectLoop)] driver: Driver,
     #[values(Plain, Fenced, Shared, Several, Any, Permit)] kind: Kind,
+    #[values(MemoryBackend::delay_requests, MemoryBackend::delay_replies)] delay: fn(
+        &MemoryBackend,
+        Duration,
+    ),
 ) {
-    for (count, width, work_millis) in [(40, 8, 700), (40, 16, 3_000), (300, 256, 30)] {
+    for (count, width, work_millis) in [(40, 2, 700), (40, 8, 700), (40, 16, 3_000), (300, 256, 30)] {
         Harness::new(3).test(async |harness| {
-            harness.nodes.iter().for_each(|node| node.delay_requests(ms(1)));
+            harness.nodes.iter().for_each(|node| delay(node, ms(1)));
             let (redlock, acquired) = (harness.redlock(), Cell::new(0));
             let calls = (0..count).map(|number| kind.request(&redlock, number).into_future());
             let consume = async |result: Result<Lock, Error>| {
