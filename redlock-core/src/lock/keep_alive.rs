@@ -53,7 +53,7 @@ use crate::{
 ///
 /// An extension normally waits for replies until the [node timeout](crate::RedlockBuilder::node_timeout). If
 /// it needs all of that time, the lock's next extension waits `ttl / 10` longer, which is until its own retry
-/// is due. With a TTL of 10 s, the lock therefore survives replies that take up to about 1.5 s. The longer
+/// is due. With a TTL of 10 s, the lock therefore survives replies that take up to about 1.4 s. The longer
 /// wait applies only while the lock manager keeps at most 16 locks alive on the async runtime.
 ///
 /// A lock with a long [`min_hold`](crate::LockRequest::min_hold) is extended at the same intervals, even
