@@ -2,15 +2,20 @@
 //! Cargo does not tell a test where another package's binaries are, so the test invokes Cargo itself, with
 //! the same profile and target directory as the running test binary.
 
-use std::{env, path::PathBuf, process::Command};
+use std::{
+    env,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 /// Runs `cargo` with `arguments`, and returns the output directory, such as `target/debug`.
 ///
 /// The build selects the same packages and features as `./tests/run`. With a different selection, Cargo would
 /// rebuild all dependencies.
 pub(crate) fn built(arguments: &str) -> PathBuf {
-    // The test binary is `target/<profile>/deps/it-<hash>`, so the output directory is two levels up.
-    let output_dir = env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned();
+    // The location of a test binary depends on Cargo's build layout, but a program of this package is always
+    // in the output directory.
+    let output_dir = Path::new(env!("CARGO_BIN_EXE_chaos")).parent().unwrap().to_owned();
     let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| env!("CARGO").into()));
     cargo.args(format!("{arguments} --workspace --features redlock-tests/telemetry --locked").split(' '));
     cargo.arg("--target-dir").arg(output_dir.parent().unwrap());
