@@ -4,13 +4,16 @@ on:
   pull_request:
 permissions:
   contents: read
+env:
+  # Jobs that deny warnings use this version, because every release of Rust can add warnings. It matches .ci/api.
+  PINNED_RUST: 1.95.0
 jobs:
   ci:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      - run: rustup toolchain install "$PINNED_RUST" --profile minimal --component clippy,rustfmt && rustup default "$PINNED_RUST"
       # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" .ci/run
   # Checks that the workspace compiles with the minimum supported Rust version (`rust-version` in Cargo.toml).
@@ -21,8 +24,8 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.88 --profile minimal
       - run: cargo +1.88 check --workspace --all-features --locked
-  # Runs the tests without root privileges. `CI` is cleared so that `tests/run` skips the tests that need root instead
-  # of failing.
+  # Runs the tests on the newest stable Rust, without root privileges. `CI` is cleared so that `tests/run` skips the
+  # tests that need root instead of failing.
   user:
     runs-on: ubuntu-latest
     timeout-minutes: 60
@@ -38,19 +41,19 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install stable --profile minimal --component clippy
+      - run: rustup toolchain install "$PINNED_RUST" --profile minimal --component clippy && rustup default "$PINNED_RUST"
       - run: cargo clippy -p redlock-core -p redlock-redis-rs -p redlock-fred -p redlock-cli --all-features --locked -- -D warnings
       - run: cargo test -p redlock-core -p redlock-redis-rs -p redlock-fred --all-features --locked
       - run: cargo run --locked --example quickstart
-  # Builds the documentation the way docs.rs does, with a nightly compiler and `--cfg docsrs`.
+  # Builds the documentation the way docs.rs does, with the unstable features of rustdoc and `--cfg docsrs`.
   docs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install nightly --profile minimal
-      - run: cargo +nightly doc --workspace --no-deps --all-features --locked
-        env: { RUSTDOCFLAGS: "--cfg docsrs -D warnings" }
+      - run: rustup toolchain install "$PINNED_RUST" --profile minimal && rustup default "$PINNED_RUST"
+      - run: cargo doc --workspace --no-deps --all-features --locked
+        env: { RUSTDOC: "${{ github.workspace }}/.ci/rustdoc", RUSTDOCFLAGS: "--cfg docsrs -D warnings" }
   # Tests the alerting rules in docs/alerts.yml with Prometheus's `promtool`.
   alerts:
     runs-on: ubuntu-latest

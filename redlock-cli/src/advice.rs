@@ -137,6 +137,7 @@ mod tests {
         let is_diagnostic = |before: &str| {
             ["reason =", "note =", "must_use ="].iter().any(|key| before.trim_end().ends_with(key))
         };
-        parts.chunks_exact(2).filter(|pair| !is_diagnostic(pair[0])).map(|pair| pair[1].to_owned()).collect()
+        let (pairs, _) = parts.as_chunks();
+        pairs.iter().filter(|[before, _]| !is_diagnostic(before)).map(|&[_, text]| text.to_owned()).collect()
     }
 }

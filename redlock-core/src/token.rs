@@ -54,8 +54,8 @@ impl Token {
         }
         let digit = |nibble: u8| nibble + if nibble < 10 { b'0' } else { b'a' - 10 };
         let mut digits = [0; 2 * TOKEN_BYTES];
-        for (pair, byte) in digits.chunks_exact_mut(2).zip(bytes) {
-            (pair[0], pair[1]) = (digit(byte >> 4), digit(byte & 0xf));
+        for (pair, byte) in digits.as_chunks_mut().0.iter_mut().zip(bytes) {
+            *pair = [digit(byte >> 4), digit(byte & 0xf)];
         }
         Self(str::from_utf8(&digits).expect("hex digits are valid UTF-8").into())
     }
