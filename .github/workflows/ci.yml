@@ -34,8 +34,8 @@ jobs:
       - run: rustup toolchain install stable --profile minimal
       - run: tests/run
         env: { CI: "" }
-  # Checks the crates on macOS, whose sockets and signals differ from Linux. The integration tests do not run here, and
-  # macOS lacks the network and PID namespaces that some of them need.
+  # Checks the crates on macOS, whose sockets and signals differ from Linux. `tests/run` runs only the portable tests
+  # there.
   macos:
     runs-on: macos-latest
     timeout-minutes: 60
@@ -44,6 +44,7 @@ jobs:
       - run: rustup toolchain install "$PINNED_RUST" --profile minimal --component clippy && rustup default "$PINNED_RUST"
       - run: cargo clippy -p redlock-core -p redlock-redis-rs -p redlock-fred -p redlock-cli --all-features --locked -- -D warnings
       - run: cargo test -p redlock-core -p redlock-redis-rs -p redlock-fred --all-features --locked
+      - run: tests/run
       - run: cargo run --locked --example quickstart
   # Builds the documentation the way docs.rs does, with the unstable features of rustdoc and `--cfg docsrs`.
   docs:

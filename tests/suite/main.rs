@@ -2,13 +2,17 @@
 //!
 //! Tests of timing and faults run on in-memory nodes in simulated time. Tests use real servers only for
 //! behavior that an in-memory node cannot show. Declare each new test file in this file.
+//!
+//! The modules that start real servers need Linux. `tests/run-portable` runs the other modules.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 #![allow(clippy::future_not_send, reason = "the simulation has one thread")]
 
+#[cfg(target_os = "linux")]
 mod built;
 
 /// Tests that run the `redlock` command as a process, against real servers.
+#[cfg(target_os = "linux")]
 mod cli {
     mod at_least;
     mod descendants;
@@ -29,6 +33,7 @@ mod cli {
 mod conformance;
 
 /// Tests of how the adapters connect, and how they recover from broken connections.
+#[cfg(target_os = "linux")]
 mod connections {
     mod cut_network;
     mod fixed_address;
@@ -45,11 +50,13 @@ mod connections {
     mod unresponsive;
 }
 
+#[cfg(target_os = "linux")]
 mod interop;
 mod links;
 mod modules;
 
 /// Tests on tokio and smol, including runtimes that stall or shut down and threads that exit.
+#[cfg(target_os = "linux")]
 mod runtimes {
     mod child_process;
     mod exit;
@@ -60,6 +67,7 @@ mod runtimes {
 }
 
 /// Tests of locks on real servers, Clusters and masters that Sentinel monitors.
+#[cfg(target_os = "linux")]
 mod servers {
     mod acl;
     mod cluster;
@@ -143,7 +151,9 @@ mod in_memory {
 
 /// Short runs of the stress tests, which also show that those tests can fail.
 mod stress {
+    #[cfg(target_os = "linux")]
     mod chaos;
+    #[cfg(target_os = "linux")]
     mod fencing;
     mod promises;
     mod simulation;
@@ -154,11 +164,13 @@ mod stress {
 mod telemetry {
     mod calls;
     pub(crate) mod capture;
+    #[cfg(target_os = "linux")]
     mod flapping;
     mod gauges;
     mod limits;
     mod metrics;
     mod no_expiry;
+    #[cfg(target_os = "linux")]
     mod scrapes;
     mod versions;
 }
