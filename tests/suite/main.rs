@@ -84,6 +84,7 @@ mod servers {
     mod handover;
     mod idle_failover;
     mod inspecting;
+    mod kept_restarts;
     mod leader;
     mod locking;
     mod lua;

@@ -7,7 +7,7 @@ use std::{fs, time::Duration};
 use redlock_tests::harness::server::{ReservedPort, Server, everywhere};
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, in_parallel, is_extended, reports_stall, soon};
+use crate::cli::process::{CommandLine, Process, in_parallel, is_extended, reports_stall, soon};
 
 pub(super) mod tls;
 
@@ -187,7 +187,7 @@ fn nested_run_that_needs_the_locks_of_the_outer_run_reports_a_deadlock() {
     let servers = Server::start_some(1);
     for wrapper in [r#"exec "$@" -- "$@" -- echo ran"#, r#"exec "$@" -- "$1" run z -- "$@" -- echo ran"#] {
         let line = CommandLine::new(&servers, "run x y").wrapped_in(wrapper);
-        assert_reports_deadlock(line, r#""x", "y""#);
+        assert_reports_deadlock(line.start(), r#""x", "y""#);
     }
 
     // Here `REDLOCK_HOLDERS` names a run that has ended, and an unrelated client holds the lock. That is not
@@ -197,6 +197,21 @@ fn nested_run_that_needs_the_locks_of_the_outer_run_reports_a_deadlock() {
     let process = line.script("echo ran").start();
     assert!(soon(|| process.err().ends_with('\n')));
     assert!(process.err().starts_with("redlock: waiting: "), "{}", process.err());
+}
+
+#[test]
+fn nested_run_reports_a_deadlock_on_three_servers_even_if_the_first_is_down() {
+    for down in [0, 1] {
+        let mut servers = Server::start_some(3);
+        servers[..down].iter_mut().for_each(Server::kill);
+        let wrapper =
+            r#"exec "$@" -- sh -c 'while [ ! -e go ]; do sleep 0.1; done; exec "$@" -- echo ran' sh "$@""#;
+        let process = CommandLine::new(&servers, "run x").wrapped_in(wrapper).start();
+        // The outer run starts its command as soon as a quorum has replied, so wait for the last server.
+        assert!(soon(|| servers[down..].iter().all(|server| server.get("x").is_some())), "{}", process.err());
+        fs::write(process.path("go"), "").unwrap();
+        assert_reports_deadlock(process, r#""x""#);
+    }
 }
 
 #[test]
@@ -218,10 +233,9 @@ fn quiet_nested_run_that_does_not_wait_reports_only_a_deadlock() {
     }
 }
 
-/// Starts the nested runs in `line`, and asserts that the inner run reports exactly once that an enclosing
-/// run holds the locks `held`. The inner run must keep waiting until it receives SIGTERM.
-fn assert_reports_deadlock(line: CommandLine, held: &str) {
-    let process = line.start();
+/// Asserts that the inner run in `process` reports exactly once that an enclosing run holds the locks `held`.
+/// The inner run must keep waiting until it receives SIGTERM.
+fn assert_reports_deadlock(process: Process, held: &str) {
     let line = format!(
         "redlock: deadlock: an enclosing `redlock run` already holds {held}; use another lock name\n"
     );
@@ -241,7 +255,7 @@ fn nested_run_reports_a_deadlock_on_read_locks_semaphores_and_resource_pools() {
         ("--any c", "--any c", r#""c""#),
     ] {
         let wrapper = format!("exec \"$@\" run {outer} -- \"$@\" run {inner} -- echo ran");
-        assert_reports_deadlock(CommandLine::new(&servers, "").wrapped_in(&wrapper), held);
+        assert_reports_deadlock(CommandLine::new(&servers, "").wrapped_in(&wrapper).start(), held);
     }
     // With two permits there is no deadlock, because the inner run can acquire the second permit.
     let wrapper = r#""$@" run --permits 2 d -- "$@" run --permits 2 d -- echo ran"#;

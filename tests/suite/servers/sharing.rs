@@ -189,3 +189,30 @@ async fn waiting_for_an_exclusive_lock_never_touches_reader_keys() {
     assert!(commands.len() > 2, "{commands:?}");
     assert_eq!(commands.iter().find(|command| command.contains(":read-")), None);
 }
+
+/// The writer's hold-back key blocks new readers, but must not block a reader that restores its lost key.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reader_restores_its_key_past_a_waiting_writer() {
+    for adapter in ADAPTERS {
+        let servers = Server::start_some(3);
+        let [readers, writers] =
+            [(); 2].map(|()| adapter.manager(&servers).node_timeout(SOON).build().unwrap());
+        let mut reader = readers.lock("index", TTL).shared().await.unwrap();
+        readers.idle().await;
+        // Without notifications, the writer makes no further attempt, so it cannot take the lost key's place.
+        servers.iter().for_each(|server| server.command::<()>(&["ACL", "SETUSER", "default", "-client"]));
+        let writer = tokio::spawn(writers.lock("index", TTL).retry_delay(TTL).into_future());
+        let holds_back = |server: &Server| server.get("{index}:read-waits").is_some();
+        assert!(eventually(SOON, || servers.iter().all(holds_back)).await, "{adapter:?}");
+
+        // The second extension has a quorum only if the first has restored the key.
+        for server in &servers[..2] {
+            server.command::<()>(&["DEL", "index"]);
+            reader.extend(TTL).await.unwrap();
+            let is_restored = || server.get("index").is_some_and(|value| value.starts_with("(shared)"));
+            assert!(eventually(SOON, is_restored).await && holds_back(server), "{adapter:?}");
+        }
+        assert!(!writer.is_finished(), "{adapter:?}");
+        writer.abort();
+    }
+}
