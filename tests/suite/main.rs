@@ -140,6 +140,7 @@ mod in_memory {
     mod readers_and_writers;
     mod releasing;
     pub(crate) mod restart_guard;
+    mod rolling_restart;
     mod scale;
     mod sharing;
     mod slow_replies;
