@@ -39,7 +39,8 @@ fn restart_under_jobs(seed: u64, max_ttl: Option<Duration>, pause: Duration) -> 
 }
 
 #[rstest]
-#[case::without_the_guard(None, TTL)]
+#[case::without_the_guard(None, TTL + s(2))]
+#[case::without_the_guard_or_the_margin(None, TTL)]
 #[case::with_the_guard(Some(3 * TTL), 3 * TTL + s(2))]
 fn documented_pause_between_restarts_loses_no_lock(
     #[case] max_ttl: Option<Duration>,
