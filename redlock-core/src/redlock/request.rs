@@ -62,6 +62,29 @@ use crate::{
 /// # Ok(())
 /// # }
 /// ```
+///
+/// In a spawned task, joining `using` requests in this way does not compile if their closures borrow. Wrap
+/// each request in an `async` block instead:
+///
+/// ```
+/// # use std::time::Duration;
+/// # use futures_util::future::join_all;
+/// # use redlock_core::{MemoryBackend, Redlock, TokioRuntime};
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let runtime = TokioRuntime::current();
+/// # let redlock = Redlock::builder(runtime.clone()).node(MemoryBackend::new(runtime)).build()?;
+/// let (names, ttl) = (vec!["a".to_owned(), "b".to_owned()], Duration::from_secs(10));
+/// let task = tokio::spawn(async move {
+///     let jobs = names.iter().map(|name| async {
+///         redlock.using(name.as_str(), ttl, |_lease| async { name.len() }).await
+///     });
+///     join_all(jobs).await
+/// });
+/// assert!(task.await?.iter().all(Result::is_ok));
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone)]
 #[must_use = "nothing is locked until the request is awaited"]
 pub struct LockRequest<R = ()> {
