@@ -118,7 +118,8 @@ impl Secret {
 /// Returns whether `name` is a query parameter for a password, such as `dbpass` or `sentinelPassword`.
 fn is_password_parameter(name: &str) -> bool {
     let name = name.to_lowercase();
-    let is_ordinary_word = matches!(name.rsplit(['_', '-', '.']).next(), Some("bypass" | "compass"));
+    let is_ordinary_word =
+        matches!(name.rsplit(['_', '-', '.', '&', '?']).next(), Some("bypass" | "compass"));
     name.ends_with("password") || (name.ends_with("pass") && !is_ordinary_word)
 }
 
@@ -139,7 +140,7 @@ mod tests {
             ("compass=north https://a?pass=nope", "compass=north https://a?pass=***"),
             ("unix:/a?db_pass=pw&keyPassword=pw&bypass=1", "unix:/a?db_pass=***&keyPassword=***&bypass=1"),
             ("https://a?dbpass=pw&adminPass=pw&compass=n", "https://a?dbpass=***&adminPass=***&compass=n"),
-            ("https://a?cache_bypass=1&Bypass=1", "https://a?cache_bypass=1&Bypass=1"),
+            ("https://a?cache_bypass=1&x&Bypass=1", "https://a?cache_bypass=1&x&Bypass=1"),
             ("https://a?standbypass=pw&telecomPass=pw", "https://a?standbypass=***&telecomPass=***"),
             ("redis://a:6379", "redis://a:6379"),
             ("redis://@a?pass=", "redis://@a?pass="),

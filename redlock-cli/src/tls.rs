@@ -67,6 +67,7 @@ fn read(option: &str, file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>
         let header = line.strip_prefix(PEM_START).and_then(|rest| rest.split_once("-----"));
         header.is_some_and(|(_, after_label)| !after_label.trim().is_empty())
     };
+    let begins_block = |line: &str| line.starts_with(PEM_START) && line.ends_with(&format!("{label}-----"));
     // Reject encryption only when reading the key. A certificate file may also contain an encrypted key, but
     // that key is never used.
     if label == KEY_LABEL && content.contains("ENCRYPTED") {
@@ -74,7 +75,7 @@ fn read(option: &str, file: Option<&Path>, label: &str) -> Result<Option<Vec<u8>
     } else if content.lines().any(lacks_line_break) {
         let advice = "in a shell, put quotes around a variable that contains PEM text";
         Err(invalid_file(format!("the line breaks are missing from the file; {advice}")))
-    } else if content.contains(&format!("{label}-----")) {
+    } else if content.lines().any(begins_block) {
         Ok(Some(content.into_bytes()))
     } else {
         Err(invalid_file(format!("the file contains no {label} in PEM format")))

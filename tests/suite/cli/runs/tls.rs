@@ -124,7 +124,9 @@ fn client_certificate_is_sent_and_bad_tls_options_are_explained() {
     let [marked_ca, marked_cert, marked_key] = files(&marked);
     let ended = run(&format!("--cacert {marked_ca} --cert {marked_cert} --key {marked_key}"), "rediss://");
     assert_eq!(ended.code, 0, "{}", ended.err);
+    fs::write(&marked_ca, format!("ca: {}", fs::read_to_string(&ca).unwrap())).unwrap();
     for (options, scheme, code, message) in [
+        (&*format!("--cacert {marked_ca}"), "rediss://", 64, "ca.pem: the file contains no CERTIFICATE"),
         ("", "rediss://", 78, "certificate refused"),
         (&*format!("--cacert {ca}"), "rediss://", 78, "certificate"),
         (&*format!("--cert {cert} --key {key}"), "rediss://", 78, "certificate refused"),
