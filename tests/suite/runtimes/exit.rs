@@ -191,6 +191,10 @@ fn request_in_flight_is_not_polled_after_its_runtime_has_ended(
             (backend, guard)
         });
         wait_until("the request is dropped", || !backend.is_waiting());
+        if let Work::Extension = work {
+            // This lock has a short TTL, and its expiry must not pass for a release.
+            backend.node.set("x", backend.node.get("x").unwrap(), TTL);
+        }
         drop(guard);
         wait_until("the lock is free", || backend.node.get("x").is_none());
     });
