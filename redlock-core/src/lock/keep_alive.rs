@@ -52,9 +52,9 @@ use crate::{
 /// intervals are shortened, so that each extension is still due before the lock expires.
 ///
 /// An extension normally waits for replies until the [node timeout](crate::RedlockBuilder::node_timeout). If
-/// it needs all of that time, the lock's next extension waits `ttl / 10` longer, which is until its own retry
-/// is due. With a TTL of 10 s, the lock therefore survives replies that take up to about 1.4 s. The longer
-/// wait applies only while the lock manager keeps at most 16 locks alive on the async runtime.
+/// an extension takes that long or times out, the next extension waits up to `ttl / 10` longer, in place of
+/// its retry delay. With a TTL of 10 s, the lock therefore survives replies that take up to about 1.4 s. The
+/// longer wait applies only while the lock manager keeps at most 16 locks alive on the async runtime.
 ///
 /// A lock with a long [`min_hold`](crate::LockRequest::min_hold) is extended at the same intervals, even
 /// though it is not about to expire. The reason is that an extension also restores the keys on a server that

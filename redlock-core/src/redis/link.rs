@@ -124,7 +124,7 @@ pub(super) struct Link<C: ClientConnection> {
     /// The function that opens a new connection. It is `None` for a caller-managed connection, which the link
     /// never replaces.
     connect: Option<Connect<C>>,
-    /// Where a caller-managed connection may be connecting by itself. All links of a node share this value.
+    /// The runtime on which a caller-managed client may be connecting. All links of a node share this value.
     connecting_on: Option<Arc<ConnectingOn>>,
     pub(super) leads_to: LeadsTo,
     state: Mutex<State<C>>,

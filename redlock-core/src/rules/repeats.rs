@@ -4,7 +4,8 @@
 //! two causes, which need opposite responses. The consumer of a stream polls no call while it works on a
 //! lock, but each call gets its turn in the end, so the calls must keep repeating. A task that cannot keep up
 //! with its calls would repeat their attempts forever, so those calls must fail. Only in the first case do
-//! late calls keep finishing, so a call's repeats are limited only while no other late call finishes.
+//! late calls keep finishing, so a call's repeats are limited only while no other late call finishes, or
+//! while too many calls are late.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -59,8 +60,9 @@ impl Drop for FreeRepeats<'_> {
 
 /// How many abandoned attempts in a row a call repeats for free while no other late call finishes.
 const MAX_FREE_REPEATS: u32 = 4;
-/// The largest number of late calls that is taken for a stream, which allows for a width of 1,024. More late
-/// calls are a batch that is too large for its task, and further repeats would only add to that task's work.
+/// Free repeats are renewed only while at most this many calls are late, which is enough for
+/// `buffer_unordered(1024)`. More late calls are a batch that is too large for its task, and further repeats
+/// would only add to that task's work.
 const MAX_STREAM_WIDTH: usize = 1_100;
 
 #[cfg(test)]

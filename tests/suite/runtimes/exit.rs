@@ -124,8 +124,8 @@ enum Work {
 }
 
 impl Work {
-    /// Starts the work, and makes its request wait in `backend`. Returns a guard if the work needs a lock that
-    /// outlives the runtime.
+    /// Starts the work, and makes its request wait in `backend`. Returns a guard if the work needs a lock
+    /// that outlives the runtime.
     async fn start(self, redlock: &Redlock, backend: &Timed) -> Option<redlock_core::KeepAlive> {
         let delay = |method| *backend.method.lock().unwrap() = Some(method);
         let request = redlock.lock("x", TTL);

@@ -94,8 +94,8 @@ impl Origin {
     }
 
     /// Returns whether the request's task has moved to the library's runtime, as it does when its original
-    /// runtime shuts down. The backend's future must then be dropped without another poll, because it may hold
-    /// a timer of the original runtime, and polling that timer would panic.
+    /// runtime shuts down. The backend's future must then be dropped without another poll, because it may
+    /// hold a timer of the original runtime, and polling that timer would panic.
     pub(crate) fn has_moved(&self) -> bool {
         IS_LIBRARY_THREAD.get() && !self.on_library_thread
     }
@@ -104,7 +104,8 @@ impl Origin {
 /// Records the runtime on which a caller-managed client may be connecting.
 ///
 /// A client such as redis-rs's `ConnectionManager` makes every new request poll its current connection
-/// attempt. That attempt holds a timer, so even a new request panics once the attempt's runtime has shut down.
+/// attempt. That attempt holds a timer, so even a new request panics once the attempt's runtime has shut
+/// down.
 pub(crate) struct ConnectingOn(Mutex<Option<Handle>>);
 
 impl ConnectingOn {
