@@ -62,11 +62,11 @@ impl Driver {
     ) {
         let call_and_consume = async |call: F| consume(call.await).await;
         match self {
-            JoinAll => drop(join_all(calls.map(|call| call_and_consume(call))).await),
+            JoinAll => drop(join_all(calls.map(&call_and_consume)).await),
             Buffered => stream::iter(calls).buffered(width).for_each(|it| consume(it)).await,
             BufferUnordered => stream::iter(calls).buffer_unordered(width).for_each(|it| consume(it)).await,
             ForEachConcurrent => {
-                stream::iter(calls).for_each_concurrent(width, |call| call_and_consume(call)).await;
+                stream::iter(calls).for_each_concurrent(width, &call_and_consume).await;
             }
             SelectLoop => {
                 let mut running: FuturesUnordered<_> = calls.by_ref().take(width).collect();
