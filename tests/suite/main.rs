@@ -60,6 +60,7 @@ mod modules;
 mod runtimes {
     mod child_process;
     mod exit;
+    mod outliving_guard;
     mod shutdown;
     mod smol;
     mod thread_end;

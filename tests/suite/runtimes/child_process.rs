@@ -25,5 +25,11 @@ pub(super) fn in_child_process(test: impl FnOnce()) -> String {
     printed.into_owned()
 }
 
+/// Runs `test`, and fails if any thread panics, even if the panic is caught.
+pub(super) fn assert_no_panic(test: impl FnOnce()) {
+    let printed = in_child_process(test);
+    assert!(!printed.contains("panicked"), "{printed}");
+}
+
 /// The environment variable that tells the test that it is running in the child process.
 const CHILD_PROCESS_VARIABLE: &str = "REDLOCK_TEST_CHILD_PROCESS";

@@ -27,16 +27,10 @@ use tokio::{
     sync::oneshot,
 };
 
-use super::child_process::in_child_process;
+use super::child_process::assert_no_panic;
 
 const TTL: Duration = Duration::from_secs(600);
 const SOON: Duration = Duration::from_secs(20);
-
-/// Runs `test`, and fails if any thread panics, even if the panic is caught.
-fn assert_no_panic(test: impl FnOnce()) {
-    let printed = in_child_process(test);
-    assert!(!printed.contains("panicked"), "{printed}");
-}
 
 fn runtime(flavor: &str) -> Runtime {
     let mut builder =

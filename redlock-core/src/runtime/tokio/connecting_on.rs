@@ -1,0 +1,108 @@
+//! Decides whether the library's thread may use a caller-managed client after a runtime has shut down.
+//!
+//! A client such as redis-rs's `ConnectionManager` makes every new request poll its current connection
+//! attempt. That attempt can hold a timer, so even a new request can panic once the attempt's runtime has
+//! shut down. The library cannot see whether a client is connecting, and a client that has not replied yet
+//! may only have a slow server.
+//!
+//! Cleanup skips such a client, because its keys expire anyway. A held lock needs every healthy server, so an
+//! extension uses the client unless there is evidence that the server is unreachable.
+
+use std::{
+    sync::{Mutex, MutexGuard, PoisonError},
+    thread,
+};
+
+use tokio::runtime::Handle;
+
+use super::library_runtime::{is_library_thread, is_shutting_down};
+
+/// Records the runtime on which a caller-managed client may be connecting, and how its requests have failed.
+pub(crate) struct ConnectingOn(Mutex<ClientState>);
+
+impl ConnectingOn {
+    /// Assumes that the client is connecting on the caller's runtime, because a client can connect lazily.
+    pub(crate) fn here() -> Self {
+        Self(Mutex::new(ClientState { runtime: Handle::try_current().ok(), ..ClientState::default() }))
+    }
+
+    /// Records whether a request on the caller's runtime found the client connected.
+    pub(crate) fn record(&self, is_connected: bool) {
+        if is_connected {
+            *self.state() = ClientState::default();
+            return;
+        }
+        let previous = self.state().evidence;
+        // A connection closes with its runtime. If the runtime has ended since the first failure, a second
+        // failure therefore says nothing about the server.
+        let is_harmless =
+            previous == Evidence::None || previous == Evidence::ClosedOnce && self.has_runtime_ended();
+        let evidence = if is_harmless { Evidence::ClosedOnce } else { Evidence::Unreachable };
+        let mut state = self.state();
+        state.evidence = state.evidence.max(evidence);
+        state.runtime = Handle::try_current().ok();
+    }
+
+    /// Records that a request was dropped before its reply arrived, because of a timeout, a cancellation or a
+    /// panic. `has_waited_long` says whether the request waited long enough to count as timed out.
+    pub(crate) fn record_cancellation(&self, has_waited_long: bool) {
+        // The library's thread drops the requests that a shutdown has interrupted, so a long wait proves
+        // nothing there. On other threads, a panic proves nothing, because it may belong to the application.
+        let is_evidence = if is_library_thread() { thread::panicking() } else { has_waited_long };
+        if is_evidence {
+            self.state().evidence = Evidence::Unreachable;
+        }
+    }
+
+    /// Records that the caller is about to extend a lock over the client. If the caller is the library's
+    /// thread, that thread may then use the client for all requests, unless the server seems unreachable.
+    pub(crate) fn before_extension(&self) {
+        if is_library_thread() {
+            self.state().is_needed = true;
+        }
+    }
+
+    /// Returns whether the caller is the library's thread, and must skip a client that may be connecting on a
+    /// runtime that has shut down. The application's own calls are never held back, because the client may
+    /// still work.
+    pub(crate) fn forbids_request(&self) -> bool {
+        is_library_thread() && !self.is_worth_trying() && self.has_runtime_ended()
+    }
+
+    fn is_worth_trying(&self) -> bool {
+        let state = self.state();
+        state.is_needed && state.evidence < Evidence::Unreachable
+    }
+
+    fn has_runtime_ended(&self) -> bool {
+        // The check spawns a task, so it must run after the mutex has been released.
+        let runtime = self.state().runtime.clone();
+        runtime.as_ref().is_some_and(is_shutting_down)
+    }
+
+    fn state(&self) -> MutexGuard<'_, ClientState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What the library has learned about a client since its last reply.
+#[derive(Default)]
+struct ClientState {
+    /// The runtime on which the client may be connecting.
+    runtime: Option<Handle>,
+    evidence: Evidence,
+    /// Whether the library's thread has tried to extend a lock over the client.
+    is_needed: bool,
+}
+
+/// The evidence that a client cannot reach its server, from the weakest to the strongest.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    #[default]
+    None,
+    /// One request found the connection closed. That also happens with a healthy server, if the connection
+    /// was idle or belonged to an earlier runtime.
+    ClosedOnce,
+    /// A second request found the connection closed, or a request timed out or panicked.
+    Unreachable,
+}
