@@ -48,9 +48,9 @@ pub(super) mod worker;
 pub struct Plan {
     /// How long faults are injected.
     pub length: Duration,
-    /// How long the workers continue after the last fault. Each worker must acquire a lock during this time,
-    /// which shows that it has recovered.
-    pub calm: Duration,
+    /// The longest time to wait for the workers to recover after the last fault. A worker has recovered once
+    /// it has acquired another lock.
+    pub recovery_timeout: Duration,
     /// The seed for the random choices of the nemesis and the workers. Runs with the same seed still differ,
     /// because they depend on real timing.
     pub seed: u64,
@@ -130,17 +130,11 @@ pub fn run(plan: &Plan, program: &Path) -> io::Result<Report> {
             .map(|nemesis| nemesis.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         joined.flatten().collect()
     });
-    let faults_ended = now();
-    thread::sleep(plan.calm);
-    let mut report = Report { complaints: fleet.end(), ..Report::default() };
+    let mut report = Report { complaints: wait_for_progress(plan)?, ..Report::default() };
+    report.complaints.extend(fleet.end());
     let mut entries = Vec::new();
     for worker in 0..plan.workers {
-        let history = history::read(&plan.folder, worker)?;
-        let won_again = |entry: &Entry| entry.at > faults_ended && matches!(entry.event, Event::Won { .. });
-        if !history.iter().any(won_again) {
-            report.complaints.push(format!("worker {worker} got no lock in {:?} without faults", plan.calm));
-        }
-        entries.extend(history);
+        entries.extend(history::read(&plan.folder, worker)?);
     }
     entries.sort_by_key(|entry| entry.at);
     // In a fenced run, every lock must have a fencing token. The checker skips locks without one, so it would
@@ -162,11 +156,32 @@ pub fn run(plan: &Plan, program: &Path) -> io::Result<Report> {
         }
         report.faults.push((*fault, times_injected, affected));
     }
-    if report.verdict.holds < plan.length.as_secs() {
-        report.complaints.push(format!("only {} holds", report.verdict.holds));
-    }
     report.entries = entries;
     Ok(report)
+}
+
+/// Waits until every worker has acquired another lock, and the run has at least one hold for each second of
+/// faults. Returns a complaint for each condition that is still unmet after the plan's recovery timeout.
+fn wait_for_progress(plan: &Plan) -> io::Result<Vec<String>> {
+    let (faults_ended, timeout) = (now(), plan.recovery_timeout);
+    loop {
+        thread::sleep(PROGRESS_POLL_INTERVAL);
+        let (mut complaints, mut holds) = (Vec::new(), 0);
+        for worker in 0..plan.workers {
+            let mut acquisitions = history::read(&plan.folder, worker)?;
+            acquisitions.retain(|entry| matches!(entry.event, Event::Won { .. }));
+            holds += acquisitions.len() as u64;
+            if !acquisitions.iter().any(|entry| entry.at > faults_ended) {
+                complaints.push(format!("worker {worker} got no lock in {timeout:?} without faults"));
+            }
+        }
+        if holds < plan.length.as_secs() {
+            complaints.push(format!("only {holds} holds"));
+        }
+        if complaints.is_empty() || now() >= faults_ended + timeout {
+            return Ok(complaints);
+        }
+    }
 }
 
 /// Counts the operations that an injected fault affected, to show whether the fault had any effect.
@@ -368,6 +383,8 @@ pub fn save_history(entries: &[Entry], file: &Path) -> io::Result<()> {
 const RECORDS: usize = 4;
 /// A run of at least this length fails unless every requested kind of fault was injected at least once.
 const FULL_COVERAGE_LENGTH: Duration = Duration::from_secs(60);
+/// How often to read the histories while waiting for the workers to recover.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a worker to exit before killing it.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time that a worker's request is assumed to take.

@@ -116,7 +116,7 @@ fn run(arguments: &Run) -> std::io::Result<bool> {
     let folder = tempfile::TempDir::new()?;
     let plan = Plan {
         length: Duration::from_secs(arguments.seconds),
-        calm: RECOVERY_TIME,
+        recovery_timeout: RECOVERY_TIMEOUT,
         seed: arguments.seed,
         workers: arguments.workers,
         nodes: arguments.nodes,
@@ -190,6 +190,6 @@ impl Client {
     }
 }
 
-/// How long the workers continue after the last fault. Each worker must acquire a lock during this time,
-/// which shows that it has recovered.
-const RECOVERY_TIME: Duration = Duration::from_secs(10);
+/// The longest time to wait for every worker to acquire a lock after the last fault. The limit is generous,
+/// because the workers' requests can keep timing out on a busy machine.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);

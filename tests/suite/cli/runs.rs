@@ -342,9 +342,15 @@ fn closed_idle_connections_are_not_reported_as_failures() {
         fs::write(process.path("go"), "").unwrap();
         let ended = process.wait();
         assert_eq!(ended.code, 0, "{}", ended.full_err);
+        let mut removals = 0;
         // A timeout is a real failure, so it justifies the warnings that follow it.
         for line in ended.full_err.lines().take_while(|line| !line.contains("no answer")) {
-            let is_warning = line.contains(" of servers is available") || line.contains("minority");
+            removals += usize::from(line.contains("release: removed"));
+            // After a quorum has released the lock, `redlock` waits only briefly for the last server. It is
+            // right to warn if that server has not replied by then.
+            let is_last_release_pending = removals == 2;
+            let is_warning = line.contains(" of servers is available")
+                || line.contains("minority") && !is_last_release_pending;
             assert!(!is_warning, "{}", ended.full_err);
         }
     });

@@ -4,11 +4,19 @@
 //! the load on that server with the number of locks.
 
 use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
     thread,
     time::{Duration, Instant},
 };
 
-use redlock_tests::{harness::adapter::Adapter, harness::proxy::Proxy, harness::server::Server};
+use redlock_tests::harness::{
+    adapter::Adapter,
+    proxy::Proxy,
+    server::{Server, eventually},
+};
 use tokio::task::JoinSet;
 use tracing::Level;
 
@@ -17,6 +25,7 @@ use crate::telemetry::capture::Capture;
 /// The measurements from a run in which one of three servers refused connections every other second.
 #[derive(Debug)]
 struct Flapping {
+    /// How long the run took.
     seconds: u64,
     /// The number of locks that the tasks acquired and released.
     locks: u64,
@@ -31,53 +40,44 @@ struct Flapping {
 }
 
 impl Flapping {
-    /// Runs `TASKS` tasks that share one lock manager for `seconds`, while the first server flaps. Panics if
-    /// any call fails, because the other two servers still form a quorum.
+    /// Runs `TASKS` tasks that share one lock manager for at least `seconds`, while the first server flaps.
+    /// Panics if any call fails, because the other two servers still form a quorum.
     fn measure(adapter: Adapter, seconds: u64) -> Self {
         // Use servers with an append-only file. The client would log a warning about a server without one.
         let servers = [(); 3].map(|()| Server::start_durable());
         let proxies: Vec<Proxy> = servers.iter().map(Proxy::without_recording).collect();
         let urls: Vec<String> = proxies.iter().map(Proxy::url).collect();
         let capture = Capture::default();
-        let end = Instant::now() + Duration::from_secs(seconds);
+        let start = Instant::now();
+        let (locks, is_done) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
         let work = async {
             // Use a long timeout, because the servers write each command to a disk that may be busy.
             let redlock = adapter.manager_of(urls).node_timeout(Duration::from_secs(5)).build().unwrap();
             let kept = redlock.lock("kept", TTL).await.unwrap().keep_alive();
             let mut tasks = JoinSet::new();
             for task in 0..TASKS {
-                let redlock = redlock.clone();
+                let (redlock, locks, is_done) = (redlock.clone(), locks.clone(), is_done.clone());
                 tasks.spawn(async move {
-                    let mut locks = 0;
-                    while Instant::now() < end {
+                    while !is_done.load(Ordering::Relaxed) {
                         let lock = redlock.lock(format!("resource {task}"), TTL).await.unwrap();
                         lock.unlock().await.unwrap();
-                        locks += 1;
+                        locks.fetch_add(1, Ordering::Relaxed);
                         tokio::time::sleep(PAUSE_BETWEEN_LOCKS).await;
                     }
-                    locks
                 });
             }
-            let locks = tasks.join_all().await.into_iter().sum();
-            kept.unlock().await.unwrap();
-            locks
-        };
-        let locks = thread::scope(|scope| {
-            scope.spawn(|| {
-                while Instant::now() < end {
-                    thread::sleep(Duration::from_secs(1));
-                    proxies[0].refuse();
-                    thread::sleep(Duration::from_secs(1));
-                    proxies[0].accept();
-                }
+            tokio::join!(tasks.join_all(), async {
+                flap(&proxies[0], &locks, seconds / 2).await;
+                is_done.store(true, Ordering::Relaxed);
             });
-            // Use a single-threaded runtime, because `capture` only records events on the current thread.
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            capture.during(Level::INFO, || runtime.block_on(work))
-        });
+            kept.unlock().await.unwrap();
+        };
+        // Use a single-threaded runtime, because `capture` only records events on the current thread.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        capture.during(Level::INFO, || runtime.block_on(work));
         Self {
-            seconds,
-            locks,
+            seconds: start.elapsed().as_secs(),
+            locks: locks.load(Ordering::Relaxed),
             connections: [0, 1].map(|node: usize| proxies[node].connections()),
             // An acquire runs one `SET`, and a release one `GET`. The total number of commands depends on
             // timing, because each acquire that waited for a connection may also probe the server.
@@ -87,12 +87,9 @@ impl Flapping {
         }
     }
 
-    /// Asserts that the tasks made progress, and that the flapping caused few connections, commands and log
-    /// lines.
+    /// Asserts that the flapping caused few connections, commands and log lines.
     fn check(&self) {
         let Self { seconds, locks, connections, acquires, releases, lines } = self;
-        assert!(*locks > 20 * seconds, "{self:?}");
-        assert!(connections[0] as u64 >= seconds / 4, "the client reconnected too rarely: {self:?}");
         assert!(connections[0] as u64 <= 2 * seconds + 4, "over two connections a second: {self:?}");
         // A healthy server needs two connections: one for requests and one for release notifications. On a
         // busy machine, either connection can stall and be replaced, so allow four.
@@ -105,6 +102,29 @@ impl Flapping {
         assert!(*releases <= 2 * locks, "the flapping server got too many releases: {self:?}");
         assert!(lines.len() as u64 <= 2 * (seconds / 60 + 1), "{self:?}");
         assert!(lines.iter().any(|line| line == "WARN node unhealthy"), "{self:?}");
+    }
+}
+
+/// Makes `proxy` refuse and then accept connections, `cycles` times. Panics if the tasks stop completing
+/// `locks`, or if the client does not reconnect.
+async fn flap(proxy: &Proxy, locks: &AtomicU64, cycles: u64) {
+    // A phase lasts for one second, or longer if the machine is too slow to complete its locks in that time.
+    let phase = async |name: &str| {
+        // Each task may finish one lock that it began in the previous phase, so wait for twice as many locks.
+        let wanted = locks.load(Ordering::Relaxed) + 2 * TASKS as u64;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let has_progressed = eventually(PATIENCE, || locks.load(Ordering::Relaxed) >= wanted).await;
+        assert!(has_progressed, "the tasks stalled while the server was {name}");
+    };
+    phase("up").await;
+    for _ in 0..cycles {
+        proxy.refuse();
+        phase("down").await;
+        let connections = proxy.connections();
+        proxy.accept();
+        phase("up").await;
+        let has_reconnected = eventually(PATIENCE, || proxy.connections() > connections).await;
+        assert!(has_reconnected, "the client did not reconnect");
     }
 }
 
@@ -133,5 +153,7 @@ fn ten_minutes_of_flapping_cause_few_reconnections_and_log_lines() {
 /// The number of concurrent tasks. Each task locks a different resource, so there is no contention.
 const TASKS: usize = 20;
 const TTL: Duration = Duration::from_secs(10);
+/// How long to wait for an event. The limit is generous, so that the tests also pass on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(30);
 /// How long a task sleeps between releasing its lock and acquiring it again.
 const PAUSE_BETWEEN_LOCKS: Duration = Duration::from_millis(20);
