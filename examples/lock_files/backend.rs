@@ -22,8 +22,11 @@ use std::{
 };
 
 use redlock_core::{
-    Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, LockBackend, Release, ReleaseReply,
-    Resources, Token, async_trait, node::HolderPrefix,
+    Resources, Token, async_trait,
+    node::{
+        Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, HolderPrefix, LockBackend, Release,
+        ReleaseReply,
+    },
 };
 use tokio::sync::oneshot;
 

@@ -10,7 +10,8 @@ use std::{
 };
 
 use redlock_core::{
-    BackendError, BackendErrorKind, BoxFuture, Runtime, TokioRuntime,
+    BoxFuture, Runtime, TokioRuntime,
+    node::{BackendError, BackendErrorKind},
     redis::{Argument, ClientConnection, Command, Node, Value},
 };
 use tokio::{

@@ -11,8 +11,8 @@ use std::{
 };
 
 use redlock_redis_rs::{
-    Acquire, AcquireReply, BackendError, Extend, LockBackend, NodeOutcome, Release, ReleaseReply, ServerInfo,
-    async_trait,
+    NodeOutcome, async_trait,
+    node::{Acquire, AcquireReply, BackendError, Extend, LockBackend, Release, ReleaseReply, ServerInfo},
 };
 
 use crate::timeline::Timeline;
