@@ -10,7 +10,7 @@ use redlock_core::{KeepAlive, Redlock, TokioRuntime};
 use redlock_redis_rs::RedisBackend;
 use redlock_tests::harness::{
     ms, s,
-    server::{Server, everywhere, wait_until},
+    server::{Server, eventually, everywhere, wait_until},
 };
 use rstest::rstest;
 use tokio::runtime::Builder;
@@ -79,10 +79,21 @@ enum Setup {
     Lazy,
     /// The connections were opened on an earlier runtime, so the first request finds them closed.
     EarlierRuntime,
-    /// The connections were opened on one earlier runtime, and found closed on another.
+    /// The connections were opened on one earlier runtime and reopened on another, so two requests in a row
+    /// find the third connection closed.
     TwoEarlierRuntimes,
     /// The program computes for most of the node timeout before the runtime ends.
     Busy,
+}
+
+/// Makes the manager reconnect to `server` on a runtime that ends before the server has replied to a request.
+fn reconnect_without_a_reply(redlock: &Redlock, server: &Server) {
+    server.command::<()>(&["CLIENT", "PAUSE", "600000", "WRITE"]);
+    on_temporary_runtime(async {
+        redlock.lock("earlier", TTL).await.unwrap().forget();
+        assert!(eventually(LONG_TIMEOUT, || server.info("clients", "blocked_clients") > 0.0).await);
+    });
+    server.command::<()>(&["CLIENT", "UNPAUSE"]);
 }
 
 #[rstest]
@@ -94,10 +105,10 @@ fn server_that_had_not_replied_yet_keeps_the_lock_alive(
         let (mut servers, node_timeout) = (Server::start_some(3), s(5));
         let earlier = matches!(setup, Setup::EarlierRuntime | Setup::TwoEarlierRuntimes)
             .then(|| on_temporary_runtime(connected_manager(&servers, &config(0), node_timeout)));
-        servers[2].pause();
         if let (Setup::TwoEarlierRuntimes, Some(redlock)) = (setup, &earlier) {
-            on_temporary_runtime(async { redlock.lock("earlier", TTL).await.unwrap().forget() });
+            reconnect_without_a_reply(redlock, &servers[2]);
         }
+        servers[2].pause();
         let guard = on_temporary_runtime(async {
             let redlock = earlier.unwrap_or_else(|| lazy_manager(&servers, &config(0), node_timeout));
             let request = match kind {
@@ -114,7 +125,7 @@ fn server_that_had_not_replied_yet_keeps_the_lock_alive(
         servers[2].resume();
         wait_until("an extension has reached the third server", || servers[2].get("x").is_some());
         servers[0].kill();
-        // The extension that reached the third server may have counted the first server's vote.
+        // Wait for one more extension, because the extension in flight may count the killed server's vote.
         wait_for_extension(&guard);
         assert_extended_and_released(guard, &servers[1..]);
     });

@@ -5,8 +5,9 @@
 //! shut down. The library cannot see whether a client is connecting, and a client that has not replied yet
 //! may only have a slow server.
 //!
-//! Cleanup skips such a client, because its keys expire anyway. A held lock needs every healthy server, so an
-//! extension uses the client unless there is evidence that the server is unreachable.
+//! Cleanup skips a client that may be connecting, because the lock's keys expire anyway. A held lock needs
+//! every healthy server, so an extension uses the client unless there is evidence that the server is
+//! unreachable.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -33,8 +34,8 @@ impl ConnectingOn {
             return;
         }
         let previous = self.state().evidence;
-        // A connection closes with its runtime. If the runtime has ended since the first failure, a second
-        // failure therefore says nothing about the server.
+        // A runtime's shutdown closes its connections. A second failure is therefore not evidence if the
+        // first failure's runtime has shut down.
         let is_harmless =
             previous == Evidence::None || previous == Evidence::ClosedOnce && self.has_runtime_ended();
         let evidence = if is_harmless { Evidence::ClosedOnce } else { Evidence::Unreachable };
@@ -46,8 +47,9 @@ impl ConnectingOn {
     /// Records that a request was dropped before its reply arrived, because of a timeout, a cancellation or a
     /// panic. `has_waited_long` says whether the request waited long enough to count as timed out.
     pub(crate) fn record_cancellation(&self, has_waited_long: bool) {
-        // The library's thread drops the requests that a shutdown has interrupted, so a long wait proves
-        // nothing there. On other threads, a panic proves nothing, because it may belong to the application.
+        // On the library's thread, only a panic counts, because that thread also drops the requests that a
+        // shutdown has interrupted. On other threads, only a long wait counts, because a panic may come from
+        // the application.
         let is_evidence = if is_library_thread() { thread::panicking() } else { has_waited_long };
         if is_evidence {
             self.state().evidence = Evidence::Unreachable;
@@ -55,7 +57,8 @@ impl ConnectingOn {
     }
 
     /// Records that the caller is about to extend a lock over the client. If the caller is the library's
-    /// thread, that thread may then use the client for all requests, unless the server seems unreachable.
+    /// thread, that thread may then send any request over the client, unless the server seems unreachable.
+    /// The client's next reply resets this permission, and also ends the need for it.
     pub(crate) fn before_extension(&self) {
         if is_library_thread() {
             self.state().is_needed = true;
