@@ -48,6 +48,8 @@ pub(super) mod worker;
 pub struct Plan {
     /// How long faults are injected.
     pub length: Duration,
+    /// The minimum time for which the workers continue after the last fault.
+    pub calm: Duration,
     /// The longest time to wait for the workers to recover after the last fault. A worker has recovered once
     /// it has acquired another lock.
     pub recovery_timeout: Duration,
@@ -164,11 +166,15 @@ pub fn run(plan: &Plan, program: &Path) -> io::Result<Report> {
 /// faults. Returns a complaint for each condition that is still unmet after the plan's recovery timeout.
 fn wait_for_progress(plan: &Plan) -> io::Result<Vec<String>> {
     let (faults_ended, timeout) = (now(), plan.recovery_timeout);
+    thread::sleep(plan.calm);
     loop {
-        thread::sleep(PROGRESS_POLL_INTERVAL);
         let (mut complaints, mut holds) = (Vec::new(), 0);
         for worker in 0..plan.workers {
-            let mut acquisitions = history::read(&plan.folder, worker)?;
+            let mut acquisitions = match history::read(&plan.folder, worker) {
+                // On a busy machine, the worker may not have created its history yet.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+                history => history?,
+            };
             acquisitions.retain(|entry| matches!(entry.event, Event::Won { .. }));
             holds += acquisitions.len() as u64;
             if !acquisitions.iter().any(|entry| entry.at > faults_ended) {
@@ -181,6 +187,7 @@ fn wait_for_progress(plan: &Plan) -> io::Result<Vec<String>> {
         if complaints.is_empty() || now() >= faults_ended + timeout {
             return Ok(complaints);
         }
+        thread::sleep(PROGRESS_POLL_INTERVAL);
     }
 }
 

@@ -116,6 +116,7 @@ fn run(arguments: &Run) -> std::io::Result<bool> {
     let folder = tempfile::TempDir::new()?;
     let plan = Plan {
         length: Duration::from_secs(arguments.seconds),
+        calm: CALM,
         recovery_timeout: RECOVERY_TIMEOUT,
         seed: arguments.seed,
         workers: arguments.workers,
@@ -190,6 +191,8 @@ impl Client {
     }
 }
 
+/// The minimum time for which mutual exclusion is still checked after the last fault.
+const CALM: Duration = Duration::from_secs(10);
 /// The longest time to wait for every worker to acquire a lock after the last fault. The limit is generous,
 /// because the workers' requests can keep timing out on a busy machine.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);

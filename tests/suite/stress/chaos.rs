@@ -17,6 +17,7 @@ fn short_run(faults: Vec<Fault>, broken: Option<Broken>) -> Report {
     let folder = TempDir::new().unwrap();
     let plan = Plan {
         length: Duration::from_secs(4),
+        calm: Duration::from_secs(1),
         recovery_timeout: Duration::from_secs(1),
         seed: 1,
         workers: 6,

@@ -105,12 +105,12 @@ impl Flapping {
     }
 }
 
-/// Makes `proxy` refuse and then accept connections, `cycles` times. Panics if the tasks stop completing
-/// `locks`, or if the client does not reconnect.
+/// Makes `proxy` refuse and then accept connections, `cycles` times. Panics if the `locks` counter stops
+/// growing, or if the client does not reconnect.
 async fn flap(proxy: &Proxy, locks: &AtomicU64, cycles: u64) {
     // A phase lasts for one second, or longer if the machine is too slow to complete its locks in that time.
     let phase = async |name: &str| {
-        // Each task may finish one lock that it began in the previous phase, so wait for twice as many locks.
+        // Each task may finish one lock that it began in the previous phase, so wait for two locks per task.
         let wanted = locks.load(Ordering::Relaxed) + 2 * TASKS as u64;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let has_progressed = eventually(PATIENCE, || locks.load(Ordering::Relaxed) >= wanted).await;
