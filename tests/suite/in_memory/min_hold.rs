@@ -459,3 +459,22 @@ fn unlock_before_the_minimum_returns_not_held_if_keys_are_gone() {
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::NotHeld);
     });
 }
+
+/// The recipe for periodic jobs relies on this. A key that a failed call left behind would block the job for
+/// the whole minimum hold.
+#[test]
+fn idle_waits_until_a_failed_call_has_removed_its_keys() {
+    Harness::new(3).test(async |harness| {
+        for node in &harness.nodes {
+            node.delay_requests(s(1));
+            node.delay_replies(s(7));
+        }
+        let redlock = harness.redlock();
+        let job = redlock.using("report", s(30), |_| async {});
+        let result = job.retry_count(0).min_hold(s(600)).max_hold(s(3600)).await;
+        assert!(matches!(result, Err(Error::NoQuorum(_))), "{result:?}");
+        assert!(harness.values("report").iter().all(Option::is_some));
+        redlock.idle().await;
+        harness.assert_free("report");
+    });
+}
