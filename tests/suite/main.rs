@@ -38,6 +38,7 @@ mod connections {
     mod cut_network;
     mod fixed_address;
     mod fred;
+    mod idle_timeout;
     mod odd_replies;
     pub(crate) mod opened;
     mod plain_tcp;
