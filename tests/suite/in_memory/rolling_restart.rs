@@ -1,5 +1,5 @@
 //! Tests the procedures in `docs/servers.md` that stop one server after another: restarts and replacements.
-//! Each node comes back without the keys of the running jobs, and only a lock's next extension restores them.
+//! Each node comes back without the keys of the running jobs, and only a successful extension restores them.
 
 use std::time::Duration;
 
@@ -103,15 +103,16 @@ fn holders_are_told_of_their_loss_if_the_pause_is_too_short(
 
 /// Restarts three nodes with a round trip of 50 ms while two writers wait for a reader. Returns whether the
 /// reader has kept its lock.
-fn reader_survives_restarts(seed: u64, pause: Duration) -> bool {
+fn reader_survives_restarts(seed: u64, max_ttl: Option<Duration>, pause: Duration) -> bool {
     Harness::seeded(seed, 3).test(async |harness| {
         let client = || {
-            harness.redlock_over(|node| {
+            let builder = harness.builder_over(|node| {
                 let connection = node.connect();
                 connection.delay_requests(ms(25));
                 connection.delay_replies(ms(25));
                 connection
-            })
+            });
+            if let Some(max) = max_ttl { builder.max_ttl(max) } else { builder }.build().unwrap()
         };
         let reader = client().lock("job:0", TTL).shared().await.unwrap().keep_alive();
         let writer = async |delay| {
@@ -133,8 +134,10 @@ fn reader_survives_restarts(seed: u64, pause: Duration) -> bool {
 #[rstest]
 fn reader_with_waiting_writers_needs_a_pause_of_three_ttls(#[values(7, 21, 34, 39)] seed: u64) {
     assert!(
-        !reader_survives_restarts(seed, TTL + s(2)),
+        !reader_survives_restarts(seed, None, TTL + s(2)),
         "this seed no longer shows the loss; choose another"
     );
-    assert!(reader_survives_restarts(seed, 3 * TTL));
+    for max_ttl in [None, Some(TTL)] {
+        assert!(reader_survives_restarts(seed, max_ttl, 3 * TTL), "{max_ttl:?}");
+    }
 }

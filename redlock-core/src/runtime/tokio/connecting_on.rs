@@ -58,7 +58,7 @@ impl ConnectingOn {
 
     /// Records that the caller is about to extend a lock over the client. If the caller is the library's
     /// thread, that thread may then send any request over the client, unless the server seems unreachable.
-    /// The client's next reply resets this permission, and also ends the need for it.
+    /// The client's next reply clears this permission, because a connected client is never skipped.
     pub(crate) fn before_extension(&self) {
         if is_library_thread() {
             self.state().is_needed = true;
