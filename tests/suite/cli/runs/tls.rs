@@ -103,8 +103,13 @@ fn client_certificate_is_sent_and_bad_tls_options_are_explained() {
     // Standard error is not compared, because `redlock` warns if a slow server has not replied yet.
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
     assert!(servers.iter().filter(|server| server.calls("set") + server.calls("eval") > 0).count() >= 2);
-    let ended = line(&format!("status --timeout 20s {tls_options}"), "rediss://").finish();
-    assert_eq!(ended.code, 0, "{ended:?}");
+    // `status` gives each connection only 2 s, which the TLS handshakes can exceed on a busy machine.
+    let status_succeeds = || {
+        let ended = line(&format!("status --timeout 20s {tls_options}"), "rediss://").finish();
+        assert!(ended.code == 0 || ended.out.contains("no answer within"), "{ended:?}");
+        ended.code == 0
+    };
+    assert!(soon(status_succeeds), "the servers never answered `status`");
 
     let encrypted = folder.path().join("encrypted.key").to_str().unwrap().to_owned();
     fs::write(&encrypted, ENCRYPTED_KEY).unwrap();
