@@ -15,8 +15,8 @@ use redlock_core::{
     redis::{Argument, ClientConnection, Command, Node, Value},
 };
 use tokio::{
-    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::{TcpStream, tcp::OwnedReadHalf},
+    io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::TcpStream,
     sync::{mpsc, oneshot},
 };
 
@@ -119,13 +119,14 @@ async fn drive(stream: TcpStream, mut commands: mpsc::UnboundedReceiver<QueuedCo
 
 /// Reads one value in the Redis protocol (RESP2). The future is boxed because the function calls itself for
 /// the elements of an array.
-fn read_value(
-    reader: &mut BufReader<OwnedReadHalf>,
+pub(crate) fn read_value(
+    reader: &mut (impl AsyncBufRead + Send + Unpin),
 ) -> Pin<Box<dyn Future<Output = io::Result<Value>> + Send + '_>> {
     Box::pin(async move {
         let mut line = String::new();
         reader.read_line(&mut line).await?;
-        let Some((kind, rest)) = line.trim_end().split_at_checked(1) else {
+        // If the connection closes, `read_line` and `read_to_end` succeed with an incomplete reply.
+        let Some((kind, rest)) = line.strip_suffix("\r\n").and_then(|line| line.split_at_checked(1)) else {
             return Err(io::ErrorKind::UnexpectedEof.into());
         };
         let number = || rest.parse::<i64>().map_err(io::Error::other);
@@ -137,6 +138,9 @@ fn read_value(
                 let length = usize::try_from(number()?).map_err(io::Error::other)?;
                 let mut text = Vec::new();
                 reader.take(length as u64 + 2).read_to_end(&mut text).await?;
+                if text.get(length..) != Some(b"\r\n") {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
                 text.truncate(length);
                 Value::Text(text)
             }

@@ -58,6 +58,30 @@ async fn queued_requests_are_not_sent_after_a_drop_or_a_timeout() {
     }
 }
 
+#[tokio::test]
+async fn reply_that_is_cut_at_any_byte_is_an_error() {
+    let replies = [
+        "+OK\r\n",
+        "-ERR unknown command\r\n",
+        ":1798519620566756\r\n",
+        "$-1\r\n",
+        "$0\r\n\r\n",
+        "$6\r\nab\r\ncd\r\n",
+        "*-1\r\n",
+        "*0\r\n",
+        "*2\r\n$2\r\nab\r\n*1\r\n:17\r\n",
+    ];
+    for reply in replies {
+        let mut unread = reply.as_bytes();
+        client::read_value(&mut unread).await.unwrap();
+        assert!(unread.is_empty(), "{reply:?}");
+        for fragment in (0..reply.len()).map(|length| &reply[..length]) {
+            let value = client::read_value(&mut fragment.as_bytes()).await;
+            assert!(value.is_err(), "{fragment:?} was read as {value:?}");
+        }
+    }
+}
+
 /// A `redis-server` process on a free port. Dropping this value kills the process.
 #[derive(Debug)]
 struct Server {
