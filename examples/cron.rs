@@ -26,7 +26,7 @@
 use std::{env, error::Error as StdError, future::Future, time::Duration, time::SystemTime};
 
 use redlock_redis_rs::{Error, KeepAlive, Lease, MemoryBackend, RedisBackend, Redlock, TokioRuntime};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// The lock name and the timing of a periodic job.
 #[derive(Clone, Copy)]
@@ -40,6 +40,9 @@ struct Schedule {
     acquire_timeout: Duration,
     /// How long after the start of a tick the job may still start. It must be longer than `acquire_timeout`.
     max_delay: Duration,
+    /// How long a job may run before it is cancelled. Without this limit, a hung job would keep the lock, and
+    /// every replica would skip all later ticks. Keep `max_delay + job_timeout` below the period.
+    job_timeout: Duration,
     /// The lock's TTL, which limits how long a crashed replica blocks the other replicas. A job may run for
     /// longer than the TTL, because its lock is extended automatically.
     ttl: Duration,
@@ -51,6 +54,7 @@ const EVERY_TWO_SECONDS: Schedule = Schedule {
     min_hold: Duration::from_millis(1_000),
     acquire_timeout: Duration::from_millis(300),
     max_delay: Duration::from_millis(500),
+    job_timeout: Duration::from_millis(1_000),
     ttl: Duration::from_millis(1_500),
 };
 
@@ -85,8 +89,8 @@ impl Schedule {
                 && let Some(guard) = self.claim(redlock).await
             {
                 // Check again, because the replica may have been paused while it was acquiring the lock.
-                if is_on_time() {
-                    job(tick, guard.lease()).await;
+                if is_on_time() && timeout(self.job_timeout, job(tick, guard.lease())).await.is_err() {
+                    eprintln!("{}: job cancelled after {:?}", self.name, self.job_timeout);
                 }
                 // Unlocking leaves the keys on the servers until `min_hold` has passed. An error is harmless,
                 // because the keys then expire with their TTL, which is shorter than the period.
@@ -144,7 +148,7 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     };
     let replicas = async { tokio::join!(replica(1), replica(2), replica(3)) };
     // The replicas would run forever, so end the demo after five ticks.
-    let _ = tokio::time::timeout(EVERY_TWO_SECONDS.period * 5, replicas).await;
+    let _ = timeout(EVERY_TWO_SECONDS.period * 5, replicas).await;
     Ok(())
 }
 
@@ -152,7 +156,7 @@ async fn main() -> Result<(), Box<dyn StdError>> {
 mod tests {
     use std::sync::{Arc, Mutex};
 
-    use tokio::time::{Instant, timeout};
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -162,6 +166,7 @@ mod tests {
         min_hold: Duration::from_secs(60),
         acquire_timeout: Duration::from_secs(5),
         max_delay: Duration::from_secs(10),
+        job_timeout: Duration::from_secs(1_800),
         ttl: Duration::from_secs(30),
     };
 
@@ -244,6 +249,18 @@ mod tests {
             () = HOURLY.run(&one, wall_clock, long_job) => {}
             () = check_still_locked => {}
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hung_job_does_not_block_later_ticks() {
+        let (start, [one, other], runs) = (Instant::now(), managers::<2>(), Mutex::new(Vec::new()));
+        let hung_job = |tick, _| {
+            runs.lock().unwrap().push(tick);
+            std::future::pending()
+        };
+        let replica = |redlock| HOURLY.run(redlock, || start.elapsed(), hung_job);
+        let _ = timeout(HOURLY.period * 7 / 2, async { tokio::join!(replica(&one), replica(&other)) }).await;
+        assert_eq!(*runs.lock().unwrap(), [1, 2, 3]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,5 @@
 //! Implements leader election, in which the process that holds a lock is the leader. If the leader crashes,
-//! hangs or cannot reach the servers, another process takes over.
+//! is paused or cannot reach the servers, another process takes over.
 //!
 //! ```text
 //! cargo run --example leader
@@ -13,6 +13,9 @@
 //! **A leader stops before its lock expires.** The lock is extended for as long as the leader's future runs.
 //! If the extensions fail, that future is dropped at an `await` before the lock expires. No other candidate
 //! can acquire the lock until then.
+//!
+//! **A leader that hangs at an `await` keeps the lock**, because the extensions continue. Put a timeout on
+//! each step of the leader's work.
 //!
 //! **Failover takes up to one TTL.** If a leader resigns, the next leader takes over after about one round
 //! trip. If a leader crashes, the other candidates have to wait until its lock expires. A shorter TTL
@@ -58,6 +61,9 @@ where
             // The leader lost its lock. Compete again at once: the next request keeps retrying until the
             // servers are reachable.
             Err(Error::Lost(_)) => {}
+            // The builder's `acquire_timeout` or `max_attempts` ended the wait. Sleep only briefly, because
+            // the sleep can delay a failover.
+            Err(Error::Contended(_) | Error::NoQuorum(_)) => sleep(TTL / 50).await,
             // A rejected login can be temporary, for example while the servers restart.
             Err(error @ Error::Rejected(_)) => {
                 eprintln!("cannot campaign: {error}");

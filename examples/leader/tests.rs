@@ -87,6 +87,21 @@ async fn candidates_campaign_again_after_the_servers_have_rejected_them() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn candidates_campaign_again_after_the_acquire_timeout_of_their_builder() {
+    let (nodes, _) = nodes_and_managers(0);
+    let builder = || Redlock::builder(TokioRuntime::current()).nodes(nodes.clone()).acquire_timeout(TTL);
+    let record = Record::default();
+    // The first calls end with `NoQuorum`. Once there is a leader, the other calls end with `Contended`.
+    nodes[1..].iter().for_each(MemoryBackend::shut_down);
+    spawn_candidates((0..3).map(|_| builder().build().unwrap()).collect(), &record, TTL * 3);
+    sleep(TTL * 2).await;
+    nodes[1].start();
+    sleep(TTL * 5).await;
+    let leaders = record.leaders.lock().unwrap();
+    assert!(matches!(leaders[..], [first, second] if first != second), "{leaders:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn resigning_leader_is_replaced_at_once_with_a_higher_term() {
     let (_nodes, managers) = nodes_and_managers(3);
     let record = Record::default();
