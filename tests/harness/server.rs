@@ -37,11 +37,13 @@ pub struct Server {
     port: ReservedPort,
     /// The network namespace that the server runs in, or `None` for the host's network.
     namespace: Option<Arc<Namespace>>,
-    /// The contents of the configuration file if this server is a Sentinel.
-    sentinel_config: Option<String>,
+    /// The contents of the configuration file, if the server has one.
+    config: Option<String>,
     options: Vec<String>,
     folder: TempDir,
     process: Option<Process>,
+    /// The user that `Server::connection` authenticates as, if the server requires a password.
+    user: &'static str,
     /// The password that `Server::connection` authenticates with, if the server requires one.
     password: Option<String>,
 }
@@ -85,10 +87,16 @@ impl Server {
         server
     }
 
+    /// Starts a server whose configuration file contains `config`. The test's own commands log in as `user`.
+    pub fn start_with_config(config: &str, user: &'static str, password: &str) -> Self {
+        let (config, password) = (Some(config.to_owned()), Some(password.to_owned()));
+        Self::start_all(vec![Self { config, user, password, ..Self::prepare(&[]) }]).remove(0)
+    }
+
     /// Starts a Sentinel whose configuration file contains `config`.
     pub fn start_sentinel(config: &str) -> Self {
         let mut server = Self::prepare(&["--sentinel"]);
-        server.sentinel_config = Some(config.to_owned());
+        server.config = Some(config.to_owned());
         server.spawn();
         server.wait_until_ready();
         server
@@ -116,10 +124,11 @@ impl Server {
         Self {
             port: ReservedPort::new(),
             namespace: None,
-            sentinel_config: None,
+            config: None,
             options,
             folder,
             process: None,
+            user: "default",
             password: None,
         }
     }
@@ -310,7 +319,7 @@ impl Server {
         let mut connection = self.client().get_connection_with_timeout(REPLY_TIMEOUT)?;
         connection.set_read_timeout(Some(REPLY_TIMEOUT))?;
         if let Some(password) = &self.password {
-            build_command(&["AUTH", password]).exec(&mut connection)?;
+            build_command(&["AUTH", self.user, password]).exec(&mut connection)?;
         }
         Ok(connection)
     }
@@ -321,14 +330,14 @@ impl Server {
 
     fn spawn(&mut self) {
         let mut config_file = None;
-        if let Some(config) = &self.sentinel_config {
+        if let Some(config) = &self.config {
             // A Sentinel refuses to start without a writable configuration file.
             // It stores its state there too, so a restart keeps the file.
-            let path = self.folder.path().join(SENTINEL_CONFIG_FILE);
+            let path = self.folder.path().join(CONFIG_FILE);
             if !path.exists() {
                 fs::write(path, config).expect("the server's directory should be writable");
             }
-            config_file = Some(SENTINEL_CONFIG_FILE);
+            config_file = Some(CONFIG_FILE);
         }
         let command_prefix: &[&str] = match &self.namespace {
             Some(namespace) => &namespace.command_prefix(),
@@ -428,7 +437,7 @@ fn build_command(command: &[&str]) -> Cmd {
 }
 
 const LOG_FILE: &str = "log";
-const SENTINEL_CONFIG_FILE: &str = "sentinel.conf";
+const CONFIG_FILE: &str = "server.conf";
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit of [`wait_until`]. It allows for a Sentinel that suspends its work for 30 s after a stall.

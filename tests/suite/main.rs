@@ -16,6 +16,7 @@ mod built;
 mod cli {
     mod at_least;
     mod descendants;
+    mod force_release;
     mod loss;
     mod pauses;
     pub(crate) mod process;
@@ -54,6 +55,7 @@ mod connections {
 #[cfg(target_os = "linux")]
 mod interop;
 mod links;
+mod manual;
 mod modules;
 
 /// Tests on tokio and smol, including runtimes that stall or shut down and threads that exit.
@@ -95,6 +97,7 @@ mod servers {
     pub(crate) mod ordering;
     mod paused_holder;
     mod queue;
+    mod recommended_settings;
     mod replicas;
     mod restart_guard;
     mod sent_commands;
@@ -112,6 +115,7 @@ mod servers {
 mod in_memory {
     mod assumptions;
     mod bounds;
+    mod cache_recipe;
     mod cleanup;
     mod combinators;
     mod contention;
@@ -126,6 +130,7 @@ mod in_memory {
     mod inspecting;
     mod keep_alive;
     mod key_prefix;
+    mod leader_recipe;
     mod lease_end;
     mod limits;
     mod lock_any;
@@ -138,6 +143,7 @@ mod in_memory {
     mod outages;
     mod overload;
     mod panics;
+    mod pool_recipe;
     pub(crate) mod queue;
     mod readers_and_writers;
     mod releasing;

@@ -8,7 +8,9 @@ use futures_util::future::{join, join_all};
 use redlock_core::{Error, KeepAlive, Lock, Redlock};
 use redlock_tests::harness::{Harness, ms, s};
 
-// The test compares everything from here to its own attribute with docs/recipes.md, so edit both together.
+use crate::manual::assert_recipe_is_printed;
+
+// The recipe begins here.
 const PLACE_TTL: Duration = Duration::from_secs(5);
 
 /// Waits behind earlier callers, and returns the first place in the queue.
@@ -28,13 +30,11 @@ async fn lock_in_order(redlock: &Redlock, name: &str, ttl: Duration) -> Result<L
     redlock.lock(name, ttl).retry_forever().await
 }
 
+// The recipe ends here.
+
 #[test]
 fn fifo_recipe_serves_separate_managers_in_order_of_arrival() {
-    let source = include_str!("fifo_recipe.rs");
-    let recipe = &source[source.find("const PLACE_TTL").unwrap()..source.find("#[test]").unwrap()];
-    let page = include_str!("../../../docs/recipes.md");
-    let [page, recipe] = [page, recipe].map(|text| text.split_whitespace().collect::<String>());
-    assert!(page.contains(&recipe), "the recipe in docs/recipes.md differs from the tested code");
+    assert_recipe_is_printed(include_str!("fifo_recipe.rs"), include_str!("../../../docs/recipes.md"));
 
     Harness::new(3).test(async |harness| {
         for node in &harness.nodes {

@@ -1,0 +1,100 @@
+//! Tests the recipe "Leader election" from docs/recipes.md on lock managers that limit how long a call waits.
+
+use std::{cell::RefCell, num::NonZeroU64, time::Duration};
+
+use futures_util::future::select_all;
+use redlock_core::{Error, Lease, Redlock, RedlockBuilder};
+use redlock_tests::harness::{Harness, ms, s, sim_runtime::SimRuntime};
+use rstest::rstest;
+
+use crate::manual::assert_recipe_is_printed;
+
+// The recipe begins here.
+async fn campaign(redlock: &Redlock) -> Error {
+    let ttl = Duration::from_secs(10);
+    loop {
+        let elected = async |lease: Lease| {
+            // The term is a number that increases with each new leader.
+            if let Some(term) = lease.fence() {
+                lead(term, lease).await;
+            }
+        };
+        match redlock.using("leader", ttl, elected).fenced().retry_forever().await {
+            // The leader resigned. Give the other candidates a chance.
+            Ok(()) => tokio::time::sleep(ttl).await,
+            // The lock was lost. Campaign again.
+            Err(Error::Lost(_)) => {}
+            // The builder's `acquire_timeout` or `max_attempts` ended the wait.
+            Err(Error::Contended(_) | Error::NoQuorum(_)) => tokio::time::sleep(ttl / 50).await,
+            // A rejected login can be temporary, for example while the servers restart.
+            Err(error @ Error::Rejected(_)) => {
+                eprintln!("cannot campaign: {error}");
+                tokio::time::sleep(ttl).await;
+            }
+            // The request is invalid, so retrying cannot help.
+            Err(error) => return error,
+        }
+    }
+}
+// The recipe ends here.
+
+#[test]
+fn leader_recipe_matches_the_page() {
+    assert_recipe_is_printed(include_str!("leader_recipe.rs"), include_str!("../../../docs/recipes.md"));
+}
+
+#[rstest]
+#[case::acquire_timeout(|builder: RedlockBuilder| builder.acquire_timeout(s(5)))]
+#[case::max_attempts(|builder: RedlockBuilder| builder.max_attempts(3))]
+fn standbys_keep_campaigning_beyond_the_limit_of_their_builder(
+    #[case] limit: fn(RedlockBuilder) -> RedlockBuilder,
+) {
+    Harness::new(3).test(async |harness| {
+        RUNTIME.set(Some(harness.runtime.clone()));
+        LEADERS.take();
+        harness.nodes.iter().for_each(|node| node.delay_requests(ms(1)));
+        let managers = [(); 3].map(|()| limit(harness.builder()).build().unwrap());
+        let mut candidates = select_all(managers.iter().map(|redlock| Box::pin(campaign(redlock))));
+        let mut terms_after = async |duration| {
+            if let Some((error, ..)) = harness.cancel_after(duration, &mut candidates).await {
+                panic!("a candidate gave up: {error}");
+            }
+            LEADERS.with_borrow(Vec::len)
+        };
+
+        harness.nodes[1..].iter().for_each(|node| node.shut_down());
+        assert_eq!(terms_after(s(20)).await, 0);
+        harness.nodes[1].start();
+        assert_eq!(terms_after(s(5)).await, 1);
+        // A leader that has resigned sleeps for 10 s, so only a standby can take over this soon.
+        assert_eq!(terms_after(2 * TERM).await, 3);
+        assert!(LEADERS.take().is_sorted_by(|earlier, later| earlier < later));
+    });
+}
+
+async fn lead(term: NonZeroU64, _lease: Lease) {
+    LEADERS.with_borrow_mut(|terms| terms.push(term));
+    tokio::time::sleep(TERM).await;
+}
+
+/// Replaces tokio's timer in the recipe, so that the recipe runs unchanged in simulated time.
+mod tokio {
+    pub(super) mod time {
+        use std::time::Duration;
+
+        use redlock_core::Runtime;
+
+        pub(crate) async fn sleep(duration: Duration) {
+            super::super::RUNTIME.with_borrow(|runtime| runtime.as_ref().unwrap().sleep(duration)).await;
+        }
+    }
+}
+
+thread_local! {
+    static RUNTIME: RefCell<Option<SimRuntime>> = const { RefCell::new(None) };
+    /// The term of each leader so far.
+    static LEADERS: RefCell<Vec<NonZeroU64>> = const { RefCell::new(Vec::new()) };
+}
+
+/// How long a leader works before it resigns.
+const TERM: Duration = Duration::from_secs(60);
