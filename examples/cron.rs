@@ -43,8 +43,8 @@ struct Schedule {
     /// How long a job may run before it is cancelled. Without this limit, a hung job would keep the lock, and
     /// every replica would skip all later ticks. Keep `max_delay + job_timeout` below the period.
     job_timeout: Duration,
-    /// The lock's TTL, which limits how long a crashed replica blocks the other replicas. A job may run for
-    /// longer than the TTL, because its lock is extended automatically.
+    /// The lock's TTL, which limits how long a crashed replica blocks the other replicas. It does not limit
+    /// the job, because the lock is extended automatically.
     ttl: Duration,
 }
 

@@ -17,7 +17,7 @@
 //! **A leader that hangs at an `await` keeps the lock**, because the extensions continue. Put a timeout on
 //! each step of the leader's work.
 //!
-//! **Failover takes up to one TTL.** If a leader resigns, the next leader takes over after about one round
+//! **Failover takes up to about one TTL.** If a leader resigns, a waiting candidate takes over after a round
 //! trip. If a leader crashes, the other candidates have to wait until its lock expires. A shorter TTL
 //! shortens that wait, but it needs more extensions, and a shorter outage is then enough to end the
 //! leadership.

@@ -8,7 +8,7 @@ pub(crate) fn code_block<'a>(page: &'a str, heading: &str) -> &'a str {
     block.split_once('\n').unwrap().1
 }
 
-/// Checks that `page` prints the code that the test file `source` has between the two comments named below.
+/// Checks that `page` contains the code between the recipe markers in the test file `source`.
 /// Differences in whitespace do not count.
 pub(crate) fn assert_recipe_is_printed(source: &str, page: &str) {
     let (_, rest) = source.split_once("// The recipe begins here.").unwrap();

@@ -24,7 +24,7 @@ async fn lock_items(redlock: &Redlock, items: &[&str]) -> Result<Vec<KeepAlive>,
     Ok(guards)
 }
 
-/// Excludes every other user, for example during maintenance.
+/// Excludes every other user, for example during maintenance. Do not also lock the items.
 async fn lock_pool(redlock: &Redlock) -> Result<KeepAlive, Error> {
     Ok(redlock.lock("pool", TTL).retry_forever().await?.keep_alive())
 }
