@@ -39,6 +39,7 @@ mod connections {
     mod cut_network;
     mod fixed_address;
     mod fred;
+    mod fred_budget;
     mod idle_timeout;
     mod odd_replies;
     pub(crate) mod opened;
