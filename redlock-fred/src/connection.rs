@@ -32,7 +32,7 @@ use socket2::TcpKeepalive;
 use tokio::{
     runtime::Handle,
     sync::watch::{self, Receiver},
-    task::{AbortHandle, JoinError, unconstrained},
+    task::{AbortHandle, JoinError},
 };
 
 use crate::error::{
@@ -273,7 +273,6 @@ impl Future for Sending {
     type Output = SendResult;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<SendResult> {
-        let is_first_poll = self.runtime.is_none();
         self.runtime = self.runtime.take().or_else(|| Handle::try_current().ok());
         if self.runtime.is_none() {
             return Poll::Ready(Err(BackendError::new(
@@ -283,14 +282,7 @@ impl Future for Sending {
         }
         // Take the future out while polling it. If it panics, `Drop` then cannot spawn it and poll it again.
         let Some(mut command) = self.command.take() else { return Poll::Pending };
-        // One task drives hundreds of extensions. Under tokio's cooperative budget, it would read only a few
-        // of their replies at a time, and poll all the others in vain. The first poll still uses the budget,
-        // because a disconnected client fails at once, and a caller's retry loop would then never yield.
-        let reply = if is_first_poll {
-            command.as_mut().poll(cx)
-        } else {
-            pin!(unconstrained(command.as_mut())).poll(cx)
-        };
+        let reply = command.as_mut().poll(cx);
         if reply.is_pending() {
             self.command = Some(command);
         }
