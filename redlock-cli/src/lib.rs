@@ -16,6 +16,7 @@ pub mod fuzzing;
 mod generate;
 mod help;
 mod monitor;
+mod node_health;
 mod node_report;
 mod nodes;
 mod output;

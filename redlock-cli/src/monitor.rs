@@ -21,6 +21,7 @@ use redlock_redis_rs::{
 use crate::{
     advice,
     exit::Failure,
+    node_health::{FAILURE_THRESHOLD, NodeHealth, Quorum},
     output::{Output, readable},
 };
 
@@ -31,25 +32,17 @@ pub(crate) fn monitored(
     quiet: bool,
     max_ttl: Option<Duration>,
 ) -> Result<(Redlock, Arc<NodeMonitor>), Failure> {
-    let statuses = nodes
-        .iter()
-        .map(|node| NodeStatus {
-            name: node.name().unwrap_or_default().to_owned(),
-            last_reply: None,
-            printed: BTreeMap::new(),
-            failures: 0,
-            release_failed: false,
-            no_vote_reason: None,
-        })
-        .collect();
     let monitor = Arc::new(NodeMonitor {
         output: output.clone(),
+        max_ttl,
         reports_quorum: AtomicBool::new(false),
         state: Mutex::new(State {
-            nodes: statuses,
-            no_quorum: false,
+            nodes: nodes.iter().map(|node| NodeHealth::new(node.name().unwrap_or_default())).collect(),
+            printed: BTreeMap::new(),
+            reported_quorum: Quorum::Available,
             removals: 0,
-            minority: if quiet { MinorityWarning::Reported } else { MinorityWarning::NoLock },
+            is_acquired: false,
+            reports_minority: !quiet,
         }),
     });
     let nodes = nodes.into_iter().enumerate();
@@ -63,6 +56,8 @@ pub(crate) fn monitored(
 #[derive(Debug)]
 pub(crate) struct NodeMonitor {
     output: Output,
+    /// The value of `--max-ttl`, which turns on the restart guard.
+    max_ttl: Option<Duration>,
     /// Whether to print a message when the quorum is lost or restored. This is enabled while the run waits
     /// without a time limit or holds the lock, because no error would tell the user about the outage soon.
     reports_quorum: AtomicBool,
@@ -71,41 +66,18 @@ pub(crate) struct NodeMonitor {
 
 #[derive(Debug)]
 struct State {
-    nodes: Vec<NodeStatus>,
-    /// Whether the last message about the quorum said that no quorum is available.
-    no_quorum: bool,
+    nodes: Vec<NodeHealth>,
+    /// The last reply to each kind of request, such as "extend", by the node's position. `--verbose` prints a
+    /// reply only if it differs from the previous one.
+    printed: BTreeMap<(usize, String), String>,
+    /// What the last message about the quorum said.
+    reported_quorum: Quorum,
     /// The number of releases to which a node has replied that it removed the keys.
     removals: usize,
-    minority: MinorityWarning,
-}
-
-/// The state of the warning that a minority of the nodes is failing. The warning is printed at most once, and
-/// only after the lock has been acquired.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum MinorityWarning {
-    /// The lock has not been acquired yet, so the warning is not printed.
-    NoLock,
-    /// The lock has been acquired, and the warning is printed if a minority fails.
-    Armed,
-    /// The warning has already been printed, or `--quiet` suppresses it.
-    Reported,
-}
-
-#[derive(Debug)]
-struct NodeStatus {
-    name: String,
-    /// The node's last reply or error, as text.
-    last_reply: Option<String>,
-    /// The last reply to each kind of request, such as "extend". `--verbose` prints a reply only if it
-    /// differs from the previous one.
-    printed: BTreeMap<String, String>,
-    /// The number of consecutive failed requests.
-    failures: usize,
-    /// Whether the most recent of those failed requests was a release.
-    release_failed: bool,
-    /// The reason why the lock manager does not count this node's vote even though the node replies. This
-    /// happens when two nodes point to the same server.
-    no_vote_reason: Option<String>,
+    is_acquired: bool,
+    /// Whether a failing minority still has to be reported. The warning is printed at most once, only after
+    /// the lock has been acquired, and never with `--quiet`.
+    reports_minority: bool,
 }
 
 impl NodeMonitor {
@@ -117,7 +89,7 @@ impl NodeMonitor {
     /// Returns one line that lists the last reply from every node.
     pub(crate) fn summary(&self) -> String {
         let describe =
-            |node: &NodeStatus| format!("{}: {}", node.name, node.last_reply.as_deref().unwrap_or(NO_ANSWER));
+            |node: &NodeHealth| format!("{}: {}", node.name, node.last_reply.as_deref().unwrap_or(NO_ANSWER));
         self.state().nodes.iter().map(describe).collect::<Vec<_>>().join("; ")
     }
 
@@ -130,17 +102,13 @@ impl NodeMonitor {
     /// minority.
     pub(crate) fn acquired(&self, replies: &[NodeReply]) {
         let mut state = self.state();
+        state.is_acquired = true;
         for reply in replies {
-            // If the lock manager lists a failure that the monitor has not seen, remember it. The manager may
-            // have discarded the node's vote as a duplicate.
             if matches!(reply.outcome, NodeOutcome::Failed(_))
-                && let Some(node) = state.nodes.get_mut(reply.node).filter(|node| node.failures == 0)
+                && let Some(node) = state.nodes.get_mut(reply.node)
             {
-                node.no_vote_reason = Some(advice::for_command(&reply.outcome.to_string()));
+                node.record_missing_vote(advice::for_command(&reply.outcome.to_string()));
             }
-        }
-        if state.minority == MinorityWarning::NoLock {
-            state.minority = MinorityWarning::Armed;
         }
     }
 
@@ -157,13 +125,14 @@ impl NodeMonitor {
         });
     }
 
-    fn report_minority(&self, fault: impl Fn(&NodeStatus) -> Option<String>) {
+    fn report_minority(&self, fault: impl Fn(&NodeHealth) -> Option<String>) {
         let mut state = self.state();
         let faults: Vec<String> =
             state.nodes.iter().filter_map(|node| Some(format!("{}: {}", node.name, fault(node)?))).collect();
         let working = state.nodes.len() - faults.len();
-        if state.minority == MinorityWarning::Armed && !faults.is_empty() && working > state.nodes.len() / 2 {
-            state.minority = MinorityWarning::Reported;
+        let is_minority = !faults.is_empty() && working > state.nodes.len() / 2;
+        if state.is_acquired && state.reports_minority && is_minority {
+            state.reports_minority = false;
             drop(state);
             let faults = faults.join("; ");
             self.output.print(format!(
@@ -172,55 +141,62 @@ impl NodeMonitor {
         }
     }
 
-    /// Records a node's reply to a request, and prints a message if the reply or the availability of a quorum
-    /// has changed.
-    fn record_reply(&self, node: usize, operation: &str, took: Duration, answer: &NodeOutcome) {
-        let mut state = self.state();
-        let quorum = state.nodes.len() / 2 + 1;
-        state.removals += usize::from(matches!(answer, NodeOutcome::Removed));
-        let status = &mut state.nodes[node];
-        let failed = matches!(answer, NodeOutcome::Failed(_));
-        let reply_text = advice::for_command(&answer.to_string());
-        // A successful release does not show that a node has recovered, unless a release was what failed. For
-        // example, a server that is out of memory refuses new keys but still deletes them.
-        if failed || operation != RELEASE || status.release_failed {
-            status.failures = if failed { status.failures + 1 } else { 0 };
-            status.release_failed = failed && operation == RELEASE;
-            status.last_reply = Some(reply_text.clone());
+    /// Records when the restart guard ends for the node at `position`, which has just replied.
+    fn record_uptime(&self, position: usize, node: &RedisBackend) {
+        // Asking for the uptime makes the backend probe its server every 5 s, so check `max_ttl` first. The
+        // uptime is unknown if, for example, a release is the first request on a new connection.
+        if let Some(max_ttl) = self.max_ttl
+            && let Ok(uptime) = node.uptime()
+        {
+            self.state().nodes[position].record_uptime(uptime, max_ttl, Instant::now());
         }
-        let name = status.name.clone();
-        let is_new = status.printed.get(operation) != Some(&reply_text);
-        status.printed.insert(operation.to_owned(), reply_text.clone());
-        let working = state.nodes.iter().filter(|node| node.failures < FAILURE_THRESHOLD).count();
-        let quorum_changed =
-            self.reports_quorum.load(Ordering::SeqCst) && (working < quorum) != state.no_quorum;
+    }
+
+    /// Records a node's reply to a request, and prints a message if the reply or the state of the quorum has
+    /// changed.
+    fn record_reply(&self, position: usize, operation: &str, took: Duration, answer: &NodeOutcome) {
+        let mut state = self.state();
+        let (now, failed) = (Instant::now(), matches!(answer, NodeOutcome::Failed(_)));
+        state.removals += usize::from(matches!(answer, NodeOutcome::Removed));
+        let node = &mut state.nodes[position];
+        let mut reply = advice::for_command(&answer.to_string());
+        if let Some(max_ttl) = self.max_ttl
+            && !failed
+            && node.is_guarded(now)
+        {
+            reply += &format!(", under the restart guard until it has run for {}", readable(max_ttl));
+        }
+        node.record_reply(&reply, failed, operation == RELEASE);
+        let name = node.name.clone();
+        let previous_reply = state.printed.insert((position, operation.to_owned()), reply.clone());
+
+        let quorum = Quorum::of(&state.nodes, state.is_acquired, now);
+        let quorum_changed = self.reports_quorum.load(Ordering::SeqCst) && quorum != state.reported_quorum;
         if quorum_changed {
-            state.no_quorum = working < quorum;
+            state.reported_quorum = quorum;
         }
         drop(state);
 
-        if is_new {
-            self.output.verbose(|| format!("{name}: {operation}: {reply_text} ({})", readable(took)));
+        if previous_reply.as_ref() != Some(&reply) {
+            self.output.verbose(|| format!("{name}: {operation}: {reply} ({})", readable(took)));
         }
-        if quorum_changed && working < quorum {
-            self.output.print(format!("no quorum of servers is available ({})", self.summary()));
-        } else if quorum_changed {
-            self.output.print("a quorum of servers is available again");
+        if quorum_changed {
+            self.report_quorum(quorum);
+        }
+    }
+
+    fn report_quorum(&self, quorum: Quorum) {
+        match quorum {
+            Quorum::Available => self.output.print("a quorum of servers is available again"),
+            // The replies show which of the two causes applies.
+            Quorum::Outage | Quorum::Guarded => {
+                self.output.print(format!("no quorum of servers is available ({})", self.summary()));
+            }
         }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl NodeStatus {
-    /// Returns a description of the node's problem if its vote does not count, or if at least `min_failures`
-    /// consecutive requests have failed.
-    fn fault(&self, min_failures: usize) -> Option<String> {
-        self.no_vote_reason
-            .clone()
-            .or_else(|| self.last_reply.clone().filter(|_| self.failures >= min_failures))
     }
 }
 
@@ -245,6 +221,9 @@ impl MonitoredNode {
         let start = Instant::now();
         let pending = PendingRequest::new(self, operation, start);
         let answer = request.await.map_err(|error| error.redact(token));
+        if answer.is_ok() {
+            self.monitor.record_uptime(self.position, &self.node);
+        }
         let outcome = answer.as_ref().map_or_else(|error| NodeOutcome::Failed(error.clone()), outcome);
         pending.complete(&outcome);
         answer
@@ -386,8 +365,5 @@ fn fenced_outcome(reply: &FencedReply) -> NodeOutcome {
     }
 }
 
-/// The number of consecutive failures after which a node counts as failing. A single failure may only mean
-/// that the server closed an idle connection, in which case the request is sent again.
-const FAILURE_THRESHOLD: usize = 2;
 const RELEASE: &str = "release";
 const NO_ANSWER: &str = "no answer yet";

@@ -21,6 +21,7 @@ mod cli {
     mod pauses;
     pub(crate) mod process;
     mod process_tree;
+    mod restart_guard;
     mod runs;
     mod secrets;
     mod sharing;

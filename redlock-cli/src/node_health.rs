@@ -1,0 +1,160 @@
+//! Derives the health of each node, and the availability of a quorum, from the nodes' replies. The module
+//! reads no clock and prints nothing. `monitor.rs` supplies the replies and prints the messages.
+
+use std::time::{Duration, Instant};
+
+/// Whether a quorum of the nodes can vote, or why not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Quorum {
+    Available,
+    /// Too many nodes are failing.
+    Outage,
+    /// Enough nodes work, but too many of them are under the restart guard.
+    Guarded,
+}
+
+impl Quorum {
+    /// Returns the state of the quorum at `now`. The restart guard matters only until the lock is acquired,
+    /// because a node under the guard can still renew its vote for a held lock.
+    pub(crate) fn of(nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
+        let quorum = nodes.len() / 2 + 1;
+        let working = || nodes.iter().filter(|node| node.failures < FAILURE_THRESHOLD);
+        if working().count() < quorum {
+            Self::Outage
+        } else if !is_acquired && working().filter(|node| !node.is_guarded(now)).count() < quorum {
+            Self::Guarded
+        } else {
+            Self::Available
+        }
+    }
+}
+
+/// What the replies of one node have shown so far.
+#[derive(Debug, Default)]
+pub(crate) struct NodeHealth {
+    pub(crate) name: String,
+    /// The node's last reply or error, as text.
+    pub(crate) last_reply: Option<String>,
+    /// The number of consecutive failed requests.
+    failures: usize,
+    /// Whether the most recent of those failed requests was a release.
+    release_failed: bool,
+    /// The reason why the lock manager does not count this node's vote even though the node replies. This
+    /// happens when two nodes point to the same server.
+    no_vote_reason: Option<String>,
+    /// When the node's restart guard ends. It is `None` without `--max-ttl`, and until the uptime is known.
+    guard_end: Option<Instant>,
+}
+
+impl NodeHealth {
+    pub(crate) fn new(name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::default() }
+    }
+
+    /// Records the node's `reply` to a request, or its error if the request `failed`.
+    pub(crate) fn record_reply(&mut self, reply: &str, failed: bool, is_release: bool) {
+        // A successful release does not show that a node has recovered, unless a release was what failed. For
+        // example, a server that is out of memory refuses new keys but still deletes them.
+        if failed || !is_release || self.release_failed {
+            self.failures = if failed { self.failures + 1 } else { 0 };
+            self.release_failed = failed && is_release;
+            self.last_reply = Some(reply.to_owned());
+        }
+    }
+
+    /// Records that the server has been running for `uptime` at `now`.
+    pub(crate) fn record_uptime(&mut self, uptime: Duration, max_ttl: Duration, now: Instant) {
+        self.guard_end = Some(now + max_ttl.saturating_sub(uptime));
+    }
+
+    /// Records a failure that the lock manager lists for the node, unless the replies already show a failure.
+    /// The manager may have discarded the node's vote as a duplicate.
+    pub(crate) fn record_missing_vote(&mut self, reason: String) {
+        if self.failures == 0 {
+            self.no_vote_reason = Some(reason);
+        }
+    }
+
+    /// Returns whether the node is under the restart guard at `now`. The guard can end between two replies.
+    pub(crate) fn is_guarded(&self, now: Instant) -> bool {
+        self.guard_end.is_some_and(|end| now < end)
+    }
+
+    /// Returns a description of the node's problem if its vote does not count, or if at least `min_failures`
+    /// consecutive requests have failed.
+    pub(crate) fn fault(&self, min_failures: usize) -> Option<String> {
+        self.no_vote_reason
+            .clone()
+            .or_else(|| self.last_reply.clone().filter(|_| self.failures >= min_failures))
+    }
+}
+
+/// The number of consecutive failures after which a node counts as failing. A single failure may only mean
+/// that the server closed an idle connection, in which case the request is sent again.
+pub(crate) const FAILURE_THRESHOLD: usize = 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAX_TTL: Duration = Duration::from_secs(60);
+
+    /// Returns three working nodes whose servers have these uptimes, in seconds, at `now`.
+    fn nodes(uptimes: [u64; 3], now: Instant) -> [NodeHealth; 3] {
+        uptimes.map(|uptime| {
+            let mut node = NodeHealth::default();
+            node.record_uptime(Duration::from_secs(uptime), MAX_TTL, now);
+            node.record_reply("granted", false, false);
+            node
+        })
+    }
+
+    fn fail(node: &mut NodeHealth) {
+        (0..FAILURE_THRESHOLD).for_each(|_| node.record_reply("connection failed", true, false));
+    }
+
+    #[test]
+    fn quorum_is_guarded_until_a_majority_has_run_for_max_ttl() {
+        let start = Instant::now();
+        let nodes = nodes([0, 20, 600], start);
+        let after = |seconds| Quorum::of(&nodes, false, start + Duration::from_secs(seconds));
+        assert_eq!([after(0), after(39), after(40)], [Quorum::Guarded, Quorum::Guarded, Quorum::Available]);
+    }
+
+    #[test]
+    fn guard_that_ended_since_the_last_reply_raises_no_alarm_when_another_node_fails() {
+        let start = Instant::now();
+        let mut nodes = nodes([0, 600, 600], start);
+        assert_eq!(Quorum::of(&nodes, false, start), Quorum::Available);
+        fail(&mut nodes[1]);
+        assert_eq!(Quorum::of(&nodes, false, start + MAX_TTL), Quorum::Available);
+        // The same failure does cost the quorum if the operator has not paused between the restarts.
+        assert_eq!(Quorum::of(&nodes, false, start + MAX_TTL / 2), Quorum::Guarded);
+    }
+
+    #[test]
+    fn failing_majority_is_an_outage_even_under_the_guard() {
+        let now = Instant::now();
+        let mut nodes = nodes([0, 0, 0], now);
+        fail(&mut nodes[0]);
+        assert_eq!(Quorum::of(&nodes, false, now), Quorum::Guarded);
+        fail(&mut nodes[1]);
+        assert_eq!(Quorum::of(&nodes, false, now), Quorum::Outage);
+        assert_eq!(Quorum::of(&nodes, true, now), Quorum::Outage);
+    }
+
+    #[test]
+    fn guarded_nodes_count_once_the_lock_is_acquired() {
+        let now = Instant::now();
+        assert_eq!(Quorum::of(&nodes([0, 0, 0], now), true, now), Quorum::Available);
+    }
+
+    #[test]
+    fn restart_puts_a_node_under_the_guard_again() {
+        let now = Instant::now();
+        let [mut node, ..] = nodes([600, 600, 600], now);
+        assert!(!node.is_guarded(now));
+        node.record_uptime(Duration::ZERO, MAX_TTL, now);
+        assert!(node.is_guarded(now));
+    }
+}
