@@ -75,8 +75,8 @@ struct State {
     /// The number of releases to which a node has replied that it removed the keys.
     removals: usize,
     is_acquired: bool,
-    /// Whether a failing minority still has to be reported. The warning is printed at most once, only after
-    /// the lock has been acquired, and never with `--quiet`.
+    /// Whether to print a warning if a minority of the nodes fails. The warning is printed at most once, only
+    /// after the lock has been acquired, and never with `--quiet`.
     reports_minority: bool,
 }
 
@@ -143,8 +143,9 @@ impl NodeMonitor {
 
     /// Records when the restart guard ends for the node at `position`, which has just replied.
     fn record_uptime(&self, position: usize, node: &RedisBackend) {
-        // Asking for the uptime makes the backend probe its server every 5 s, so check `max_ttl` first. The
-        // uptime is unknown if, for example, a release is the first request on a new connection.
+        // Once asked for the uptime, a backend probes its server every 5 s. Only the guard needs those
+        // probes, so a run without `max_ttl` must not ask. If a release is the first request on a new
+        // connection, the uptime is unknown, and the previous record stays.
         if let Some(max_ttl) = self.max_ttl
             && let Ok(uptime) = node.uptime()
         {
@@ -164,7 +165,7 @@ impl NodeMonitor {
             && !failed
             && node.is_guarded(now)
         {
-            reply += &format!(", under the restart guard until it has run for {}", readable(max_ttl));
+            reply += &format!(", under the restart guard until the server has run for {}", readable(max_ttl));
         }
         node.record_reply(&reply, failed, operation == RELEASE);
         let name = node.name.clone();
@@ -188,7 +189,7 @@ impl NodeMonitor {
     fn report_quorum(&self, quorum: Quorum) {
         match quorum {
             Quorum::Available => self.output.print("a quorum of servers is available again"),
-            // The replies show which of the two causes applies.
+            // Both causes share one message, because the replies in the summary name the cause.
             Quorum::Outage | Quorum::Guarded => {
                 self.output.print(format!("no quorum of servers is available ({})", self.summary()));
             }

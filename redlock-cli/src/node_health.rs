@@ -67,8 +67,8 @@ impl NodeHealth {
         self.guard_end = Some(now + max_ttl.saturating_sub(uptime));
     }
 
-    /// Records a failure that the lock manager lists for the node, unless the replies already show a failure.
-    /// The manager may have discarded the node's vote as a duplicate.
+    /// Records why the lock manager did not count the node's vote, for example because it was a duplicate. If
+    /// the node's requests are failing, its last reply already explains the missing vote.
     pub(crate) fn record_missing_vote(&mut self, reason: String) {
         if self.failures == 0 {
             self.no_vote_reason = Some(reason);
@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(Quorum::of(&nodes, false, start), Quorum::Available);
         fail(&mut nodes[1]);
         assert_eq!(Quorum::of(&nodes, false, start + MAX_TTL), Quorum::Available);
-        // The same failure does cost the quorum if the operator has not paused between the restarts.
+        // If the second node fails while the first is still under the guard, no quorum remains.
         assert_eq!(Quorum::of(&nodes, false, start + MAX_TTL / 2), Quorum::Guarded);
     }
 

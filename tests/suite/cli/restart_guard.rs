@@ -1,7 +1,10 @@
 //! Tests what `redlock run` tells the user about servers that are under the restart guard. The cases that
 //! depend on exact timing are unit tests in `redlock-cli/src/node_health.rs`.
 
-use std::slice;
+use std::{
+    slice,
+    time::{Duration, Instant},
+};
 
 use redlock_tests::harness::server::Server;
 
@@ -18,7 +21,7 @@ fn waiting_run_names_the_guard_and_starts_its_job_when_the_guard_ends() {
 
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{ended:?}");
     let messages = quorum_messages(&ended.err);
-    let guard = "granted, under the restart guard until it has run for 10s";
+    let guard = "granted, under the restart guard until the server has run for 10s";
     assert!(messages.iter().any(|message| message.contains(guard)), "{ended:?}");
     assert_eq!(messages.last(), Some(&QUORUM_IS_BACK), "{ended:?}");
     // On a busy machine, timeouts can cause further messages.
@@ -80,7 +83,7 @@ fn holder_names_the_guard_in_replies_but_raises_no_alarm_while_its_votes_are_ren
     process.wait_for("up");
 
     server.restart();
-    let renewal = "extend: granted, under the restart guard until it has run for 9s";
+    let renewal = "extend: granted, under the restart guard until the server has run for 9s";
     assert!(soon(|| process.err().contains(renewal)), "{}", process.err());
     server.restart_empty();
 
@@ -101,9 +104,9 @@ fn run_without_the_guard_does_not_keep_asking_for_the_uptime() {
     assert!(soon(|| process.err().contains("acquire: refused")), "{}", process.err());
     server.command::<()>(&["CONFIG", "RESETSTAT"]);
 
-    // Sixty delays of at least 100 ms last longer than the interval between two probes.
-    let mut monitor = server.monitor();
-    for _ in 0..60 {
+    // Follow the attempts for longer than the interval between two probes.
+    let (start, mut monitor) = (Instant::now(), server.monitor());
+    while start.elapsed() < Duration::from_secs(7) {
         monitor.until(r#""x""#);
     }
 
