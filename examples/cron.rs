@@ -19,9 +19,10 @@
 //! then find the lock free and repeat the tick. It therefore reads the clock before and after it acquires the
 //! lock. If the replica that acquired the lock is late, no replica runs that tick.
 //!
-//! If a replica crashes during the job, its lock expires once both `min_hold` and the TTL have passed. Both
-//! are shorter than the period, so another replica can run the next tick. No replica repeats the unfinished
-//! job, so a job that must be completed has to store its progress for the next tick.
+//! If a replica crashes during the job, its lock expires once `min_hold` and the TTL of the last extension
+//! have passed. Another replica can run the next tick if `max_delay + job_timeout + ttl < period`, and if
+//! `min_hold` has passed by then. No replica repeats the unfinished job, so a job that must be completed has
+//! to store its progress for the next tick.
 
 use std::{env, error::Error as StdError, future::Future, time::Duration, time::SystemTime};
 
@@ -41,20 +42,20 @@ struct Schedule {
     /// How long after the start of a tick the job may still start. It must be longer than `acquire_timeout`.
     max_delay: Duration,
     /// How long a job may run before it is cancelled. Without this limit, a hung job would keep the lock, and
-    /// every replica would skip all later ticks. Keep `max_delay + job_timeout` below the period.
+    /// every replica would skip all later ticks. Keep `max_delay + job_timeout + ttl` below the period.
     job_timeout: Duration,
     /// The lock's TTL, which limits how long a crashed replica blocks the other replicas. It does not limit
     /// the job, because the lock is extended automatically.
     ttl: Duration,
 }
 
-const EVERY_TWO_SECONDS: Schedule = Schedule {
+const EVERY_THREE_SECONDS: Schedule = Schedule {
     name: "cron:report",
-    period: Duration::from_secs(2),
+    period: Duration::from_secs(3),
     min_hold: Duration::from_millis(1_000),
     acquire_timeout: Duration::from_millis(300),
     max_delay: Duration::from_millis(500),
-    job_timeout: Duration::from_millis(1_000),
+    job_timeout: Duration::from_millis(800),
     ttl: Duration::from_millis(1_500),
 };
 
@@ -93,7 +94,7 @@ impl Schedule {
                     eprintln!("{}: job cancelled after {:?}", self.name, self.job_timeout);
                 }
                 // Unlocking leaves the keys on the servers until `min_hold` has passed. An error is harmless,
-                // because the keys then expire with their TTL, which is shorter than the period.
+                // because the keys then expire before the next tick.
                 let _ = guard.unlock().await;
             }
         }
@@ -144,11 +145,11 @@ async fn main() -> Result<(), Box<dyn StdError>> {
                 println!("tick {tick}: replica {number} of process {process}");
             }
         };
-        EVERY_TWO_SECONDS.run(&redlock, wall_clock, report).await;
+        EVERY_THREE_SECONDS.run(&redlock, wall_clock, report).await;
     };
     let replicas = async { tokio::join!(replica(1), replica(2), replica(3)) };
     // The replicas would run forever, so end the demo after five ticks.
-    let _ = timeout(EVERY_TWO_SECONDS.period * 5, replicas).await;
+    let _ = timeout(EVERY_THREE_SECONDS.period * 5, replicas).await;
     Ok(())
 }
 
@@ -261,6 +262,22 @@ mod tests {
         let replica = |redlock| HOURLY.run(redlock, || start.elapsed(), hung_job);
         let _ = timeout(HOURLY.period * 7 / 2, async { tokio::join!(replica(&one), replica(&other)) }).await;
         assert_eq!(*runs.lock().unwrap(), [1, 2, 3]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_job_that_crashes_after_an_extension_does_not_block_the_next_tick() {
+        for schedule in [EVERY_THREE_SECONDS, HOURLY] {
+            let (start, [one, other]) = (Instant::now(), managers::<2>());
+            sleep(schedule.max_delay).await;
+            let guard = schedule.claim(&one).await.unwrap();
+            sleep(schedule.job_timeout).await;
+            // In the worst case, the last extension comes just before the crash.
+            let mut lock = guard.stop();
+            lock.extend(schedule.ttl).await.unwrap();
+            lock.forget();
+            tokio::time::sleep_until(start + schedule.period).await;
+            assert!(other.try_lock(schedule.name, schedule.ttl).await.is_ok(), "{}", schedule.name);
+        }
     }
 
     #[tokio::test(start_paused = true)]
