@@ -212,6 +212,18 @@ impl Server {
         self.password = Some(password.to_owned()).filter(|password| !password.is_empty());
     }
 
+    /// Makes the test's own commands log in as `user`.
+    pub fn log_in_as(&mut self, user: &'static str, password: &str) {
+        (self.user, self.password) = (user, Some(password.to_owned()));
+    }
+
+    /// Appends `lines` to the server's configuration file. They take effect at the next restart.
+    pub fn append_to_config(&self, lines: &str) {
+        let path = self.folder.path().join(CONFIG_FILE);
+        let config = fs::read_to_string(&path).expect("the server should have a configuration file");
+        fs::write(path, config + lines).expect("the server's directory should be writable");
+    }
+
     /// Runs a command on a new connection, and returns the reply.
     pub fn try_command<T: FromRedisValue>(&self, command: &[&str]) -> RedisResult<T> {
         let mut connection = self.connection()?;

@@ -76,9 +76,11 @@ mod runtimes {
 #[cfg(target_os = "linux")]
 mod servers {
     mod acl;
+    mod batches;
     mod cluster;
     mod cluster_errors;
     mod conformance;
+    mod conversion;
     mod duplicate_servers;
     mod errors;
     mod faults;

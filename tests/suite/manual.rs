@@ -8,6 +8,34 @@ pub(crate) fn code_block<'a>(page: &'a str, heading: &str) -> &'a str {
     block.split_once('\n').unwrap().1
 }
 
+/// Returns the paragraphs between the section title `heading` and the next title, without the code blocks.
+/// Each item of a list counts as a paragraph, and line breaks within a paragraph become spaces.
+#[cfg(target_os = "linux")]
+pub(crate) fn paragraphs(page: &str, heading: &str) -> Vec<String> {
+    let prose: String = page.split("```").step_by(2).collect();
+    let (_, rest) = prose.split_once(&format!("# {heading}\n")).expect("the page should have the section");
+    let mut paragraphs = vec![String::new()];
+    for line in rest.lines().take_while(|line| !line.starts_with('#')) {
+        if line.is_empty() || line.starts_with("* ") || is_step(line) {
+            paragraphs.push(String::new());
+        }
+        *paragraphs.last_mut().unwrap() += &format!("{} ", line.trim());
+    }
+    paragraphs.iter().map(|text| text.trim().to_owned()).filter(|text| !text.is_empty()).collect()
+}
+
+/// Returns whether `text` begins an item of a numbered list.
+#[cfg(target_os = "linux")]
+pub(crate) fn is_step(text: &str) -> bool {
+    text.split_once(". ").is_some_and(|(number, _)| number.parse::<u8>().is_ok())
+}
+
+/// Returns the pieces of inline code in `text`.
+#[cfg(target_os = "linux")]
+pub(crate) fn inline_code(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
 /// Checks that `page` contains the code between the recipe markers in the test file `source`.
 /// Differences in whitespace do not count.
 pub(crate) fn assert_recipe_is_printed(source: &str, page: &str) {

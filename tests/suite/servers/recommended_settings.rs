@@ -1,15 +1,19 @@
 //! Starts a server with the configuration block of docs/servers.md, and checks what the page promises for it.
-//! Each test uses one server, so that no other server can hide a lost key.
+//! Each test of locks uses one server, so that no other server can hide a lost key.
 
 use std::time::Duration;
 
 use redlock_core::{Error, UnlockOutcome};
-use redlock_tests::harness::{adapter::Adapter, server::Server};
+use redlock_tests::harness::{
+    adapter::Adapter,
+    sentinel::{MASTER, SentinelGroup},
+    server::{Server, wait_until},
+};
 use rstest::rstest;
 
 use crate::{
-    cli::process::{CommandLine, soon},
-    manual::code_block,
+    cli::process::{CommandLine, Ended, soon},
+    manual::{code_block, inline_code, paragraphs},
 };
 
 #[rstest]
@@ -26,16 +30,20 @@ async fn every_kind_of_lock_and_the_fencing_counter_survive_a_crash(
         holder.lock("plain", TTL).await.unwrap(),
         holder.lock("fenced", TTL).fenced().await.unwrap(),
         holder.lock(["first", "second"], TTL).await.unwrap(),
+        holder.lock_any(["plain", "spare"], TTL).note("nightly").await.unwrap(),
+        holder.semaphore("permits", 1).lock(TTL).await.unwrap(),
         holder.lock("shared", TTL).shared().await.unwrap(),
         holder.lock("shared", TTL).shared().await.unwrap(),
     ];
 
     server.restart();
 
-    for name in ["plain", "fenced", "first", "second", "shared"] {
+    for name in ["plain", "fenced", "first", "second", "spare", "shared"] {
         let attempt = competitor.try_lock(name, TTL).await;
         assert!(matches!(attempt, Err(Error::Contended(_))), "{name}: {attempt:?}");
     }
+    let attempt = competitor.semaphore("permits", 1).lock(TTL).retry_count(0).await;
+    assert!(matches!(attempt, Err(Error::Contended(_))), "{attempt:?}");
     assert_eq!(server.get("{locks:fenced}:fence").unwrap(), "5000000000000001");
     for mut lock in locks {
         lock.extend(TTL).await.unwrap();
@@ -73,6 +81,82 @@ fn client_without_a_password_is_refused() {
     assert_eq!(write.unwrap_err().code(), Some("NOAUTH"));
 }
 
+#[test]
+fn block_passes_the_printed_check_which_notices_a_missing_append_only_file() {
+    let (server, url) = start();
+    let advice = advice_with("`redlock status --strict");
+    let check = inline_code(&advice).find_map(|code| code.strip_prefix("redlock ")).unwrap();
+    let run = || CommandLine::without_nodes(check).variable("REDLOCK_NODES", &url).finish();
+    // The check has a short timeout, which a busy machine can exceed.
+    assert!(soon(|| run().code == 0), "{:?}", run());
+    assert_nothing_was_denied(&server);
+
+    server.command::<()>(&["CONFIG", "SET", "appendonly", "no"]);
+    let fails = |ended: Ended| ended.code == 2 && ended.out.contains("has no append-only file");
+    assert!(soon(|| fails(run())), "{:?}", run());
+}
+
+/// On Redis 6.2, `SORT` can read keys that the user's key patterns do not allow.
+#[test]
+fn locker_may_not_sort_with_the_block_or_with_the_table_of_permissions() {
+    let (server, url) = start();
+    let sort = || error_code(&url, "SORT locks:list");
+    assert_eq!(sort().as_deref(), Some("NOPERM"));
+
+    let row = PAGE.lines().find(|line| line.starts_with("| [read-write locks]")).unwrap();
+    let rules: Vec<&str> = inline_code(row).flat_map(str::split_whitespace).collect();
+    server.command::<()>(&[&["ACL", "SETUSER", "locker", "-@all"], &rules[..]].concat());
+    assert_eq!(sort().as_deref(), Some("NOPERM"));
+}
+
+#[test]
+fn rule_for_other_applications_forbids_the_commands_that_delete_every_lock() {
+    let (server, _) = start();
+    let advice = advice_with("**Deleted keys.**");
+    let rule = inline_code(&advice).find(|code| code.starts_with('-')).expect("the page should name a rule");
+    server.command::<()>(&["ACL", "SETUSER", "shop", "on", ">secret", "~shop:*", "+@all", rule]);
+    let url = format!("redis://shop:secret@{}", server.address());
+    for command in ["FLUSHALL", "FLUSHDB", "SWAPDB 0 1", "REPLICAOF NO ONE", "DEL locks:job"] {
+        assert_eq!(error_code(&url, command).as_deref(), Some("NOPERM"), "{command}");
+    }
+    assert_eq!(error_code(&url, "DEL shop:cart"), None);
+}
+
+#[test]
+fn replica_synchronizes_and_sentinel_fails_over_with_the_printed_logins() {
+    let advice = advice_with("**Replicas and Sentinels");
+    let (mut for_servers, mut for_sentinel) = (String::new(), String::new());
+    for setting in inline_code(&advice).filter(|code| *code != "admin") {
+        let value = if setting.ends_with("user") { "admin" } else { "ADMIN_PASSWORD" };
+        if setting.starts_with("sentinel ") {
+            for_sentinel += &format!("{setting} {MASTER} {value}\n");
+        } else {
+            for_servers += &format!("{setting} {value}\n");
+        }
+    }
+    let config = format!("{}{for_servers}repl-diskless-sync-delay 0\n", code_block(PAGE, "Settings"));
+    let servers = [(); 2].map(|()| Server::start_with_config(&config, "admin", "ADMIN_PASSWORD"));
+    servers[0].command::<()>(&["SET", "locks:job", "holder"]);
+    servers[1].command::<()>(&["REPLICAOF", "127.0.0.1", &servers[0].port().to_string()]);
+    servers[1].wait_for_replication_from(&servers[0]);
+    let monitor = format!("sentinel monitor {MASTER} 127.0.0.1 {} 1\n", servers[0].port());
+    let mut group = SentinelGroup { servers, sentinel: Server::start_sentinel(&(monitor + &for_sentinel)) };
+    wait_until("the Sentinel has logged in to the replica", || {
+        let replicas: Vec<Vec<String>> = group.sentinel.command(&["SENTINEL", "REPLICAS", MASTER]);
+        replicas.concat().windows(2).any(|field| field == ["master-link-status", "ok"])
+    });
+
+    group.servers[0].kill();
+    group.detect_failure();
+
+    // The old primary needs the login too, because it returns as a replica.
+    let [old, new] = &mut group.servers;
+    old.restart();
+    old.command::<()>(&["REPLICAOF", "127.0.0.1", &new.port().to_string()]);
+    old.wait_for_replication_from(new);
+    assert_eq!(new.get("locks:job").as_deref(), Some("holder"));
+}
+
 /// Killing a process does not discard the kernel's buffers, so the tests above cannot check these settings.
 #[test]
 fn server_writes_to_disk_before_it_replies() {
@@ -84,15 +168,29 @@ fn server_writes_to_disk_before_it_replies() {
 
 /// Starts the server, and returns it with the URL for its clients.
 fn start() -> (Server, String) {
-    let config = code_block(include_str!("../../../docs/servers.md"), "Settings");
-    let server = Server::start_with_config(config, "admin", "ADMIN_PASSWORD");
+    let server = Server::start_with_config(code_block(PAGE, "Settings"), "admin", "ADMIN_PASSWORD");
     let url = format!("redis://locker:LOCKER_PASSWORD@{}", server.address());
     (server, url)
+}
+
+/// Returns the paragraph of the section "Settings" that contains `text`.
+fn advice_with(text: &str) -> String {
+    let advice = paragraphs(PAGE, "Settings").into_iter().find(|paragraph| paragraph.contains(text));
+    advice.unwrap_or_else(|| panic!("the section lacks {text}"))
+}
+
+/// Runs `command` with the login in `url`, and returns the code of the server's error, if there is one.
+fn error_code(url: &str, command: &str) -> Option<String> {
+    let mut connection = redis::Client::open(url).unwrap().get_connection().unwrap();
+    let words: Vec<&str> = command.split(' ').collect();
+    let error = redis::cmd(words[0]).arg(&words[1..]).exec(&mut connection).err()?;
+    Some(error.code().expect("an error from the server").to_owned())
 }
 
 fn assert_nothing_was_denied(server: &Server) {
     assert_eq!(server.command::<Vec<redis::Value>>(&["ACL", "LOG"]), []);
 }
 
+const PAGE: &str = include_str!("../../../docs/servers.md");
 const TTL: Duration = Duration::from_secs(600);
 const TIMEOUT: Duration = Duration::from_secs(20);

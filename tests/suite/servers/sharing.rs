@@ -14,7 +14,7 @@ const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 /// The ACL permissions that `docs/servers.md` lists for shared locks.
-const PERMISSIONS: &str = "+eval +get +set +del +pexpire +pttl +@sortedset ~locks:* ~{locks:*";
+const PERMISSIONS: &str = "+eval +get +set +del +pexpire +pttl +@sortedset -sort ~locks:* ~{locks:*";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn semaphore_limit_holds_when_clients_reach_different_servers() {
@@ -76,7 +76,7 @@ async fn readers_need_exactly_the_documented_permissions() {
         reading.unlock().await.unwrap();
         waiting.await.unwrap().unwrap().unlock().await.unwrap();
 
-        for missing in PERMISSIONS.split_whitespace().filter(|word| *word != "~locks:*") {
+        for missing in PERMISSIONS.split_whitespace().filter(|word| !["~locks:*", "-sort"].contains(word)) {
             manager_with_permissions(adapter, &servers, &PERMISSIONS.replacen(missing, "", 1)).await;
             // Use a new name for each missing permission. A lock that could not be released stays on the
             // servers, and could make the next case fail for the wrong reason.

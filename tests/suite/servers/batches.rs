@@ -1,0 +1,56 @@
+//! Follows the advice for batches in docs/options.md. It needs real servers, because whether a batch yields
+//! depends on how the client library delivers replies.
+
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    thread,
+    time::Duration,
+};
+
+use futures_util::{StreamExt, stream};
+use redlock_core::{Error, Lease};
+use redlock_tests::harness::{adapter::Adapter, server::Server};
+
+use crate::{
+    connections::requests::{TTL, manager_of},
+    manual::paragraphs,
+};
+
+/// The test counts the items that run after the loss of the lock, so a slow machine does not fail it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn using_stops_a_busy_batch_over_redis_rs() {
+    let advice = paragraphs(include_str!("../../../docs/options.md"), "Batches").concat();
+    assert!(advice.contains(&format!("`for_each_concurrent({WIDTH}, ..)`")));
+    let consumes_budget =
+        advice.contains("begin each future with `tokio::task::coop::consume_budget().await`");
+    let server = Server::start();
+    let redlock = manager_of([Adapter::RedisRs.open(&server.url())]);
+    let (in_time, late) = (AtomicUsize::new(0), AtomicUsize::new(0));
+
+    let batch = async |lease: Lease| {
+        // The next extension notices this loss.
+        server.command::<()>(&["DEL", "batch"]);
+        let items = stream::iter((0..100_000).take_while(|_| late.load(Relaxed) < 10 * MAX_LATE_ITEMS));
+        let run_item = async |item: u32| {
+            if consumes_budget {
+                tokio::task::coop::consume_budget().await;
+            }
+            if let Ok(lock) = redlock.try_lock(format!("item:{item}"), TTL).await {
+                if lease.is_valid() { &in_time } else { &late }.fetch_add(1, Relaxed);
+                // This stands for synchronous work.
+                thread::sleep(Duration::from_millis(1));
+                let _ = lock.unlock().await;
+            }
+        };
+        items.for_each_concurrent(WIDTH, run_item).await;
+    };
+    let result = redlock.using("batch", Duration::from_secs(9), batch).await;
+
+    let (in_time, late) = (in_time.into_inner(), late.into_inner());
+    assert!(in_time > 0 && late <= MAX_LATE_ITEMS, "{in_time} items ran in time, and {late} after the loss");
+    assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+}
+
+const WIDTH: usize = 256;
+/// The items in flight can finish, and tokio's budget lets at most 128 more begin before the batch yields.
+const MAX_LATE_ITEMS: usize = WIDTH + 128;

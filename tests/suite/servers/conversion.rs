@@ -1,0 +1,94 @@
+//! Follows the steps of "A server that has data" in docs/servers.md, in the order in which the page lists
+//! them. The test uses one server, so that no other server can hide a lost key or a refused login.
+
+use std::{fs, mem};
+
+use redis::Commands;
+use redlock_tests::harness::server::{Server, wait_until};
+
+use crate::{
+    cli::process::{CommandLine, Process, soon},
+    manual::{code_block, inline_code, is_step, paragraphs},
+};
+
+#[test]
+fn running_job_other_user_and_data_survive_the_conversion() {
+    let mut server = Server::start_with_config("requirepass OLD_PASSWORD\n", "default", "OLD_PASSWORD");
+    server.command::<()>(&["SET", "shop:cart", "socks"]);
+    server.command::<()>(&["SAVE"]);
+    let (mut login, mut job) = ("default:OLD_PASSWORD", None);
+
+    for step in paragraphs(PAGE, "A server that has data").iter().filter(|text| is_step(text)) {
+        if step.contains("`ACL SETUSER`") {
+            create_users(&server, step);
+            login = "locker:LOCKER_PASSWORD";
+            continue;
+        }
+        // The job runs through all other steps, with the login that the clients have by then.
+        job.get_or_insert_with(|| start_job(&server, login));
+        if let Some(command) = inline_code(step).find(|code| code.starts_with("CONFIG SET")) {
+            assert!(!shows_the_awaited_fields(&server), "the page's check passes even if this step fails");
+            server.command::<()>(&command.split(' ').collect::<Vec<_>>());
+        } else if step.contains("`INFO persistence`") {
+            wait_until("the append-only file is complete", || shows_the_awaited_fields(&server));
+        } else if step.contains("[configuration block]") {
+            server.append_to_config(code_block(PAGE, "Settings"));
+            if step.contains(OTHER_USERS) {
+                server.append_to_config(SHOP_USER);
+            }
+        } else {
+            assert!(step.contains("[Restart the server]"), "the test cannot follow this step: {step}");
+            server.log_in_as("admin", "ADMIN_PASSWORD");
+            server.restart();
+        }
+    }
+
+    assert_job_survives(&server, job.unwrap());
+    let connect =
+        |login| redis::Client::open(format!("redis://{login}@{}", server.address()))?.get_connection();
+    let cart: String = connect("shop:SHOP_PASSWORD").unwrap().get("shop:cart").unwrap();
+    assert_eq!(cart, "socks");
+    assert!(connect("default:OLD_PASSWORD").is_err(), "the block has not taken effect");
+}
+
+/// Creates the users that `step` names, with their rules from the configuration block.
+fn create_users(server: &Server, step: &str) {
+    let is_named = |line: &&str| inline_code(step).any(|name| line.starts_with(&format!("user {name} on ")));
+    let named = code_block(PAGE, "Settings").lines().filter(is_named);
+    for line in named.chain(step.contains(OTHER_USERS).then_some(SHOP_USER)) {
+        let rules: Vec<&str> = line.split_whitespace().skip(1).collect();
+        server.command::<()>(&[&["ACL", "SETUSER"], &rules[..]].concat());
+    }
+}
+
+/// Returns whether `INFO persistence` shows every field that the page tells the reader to wait for.
+fn shows_the_awaited_fields(server: &Server) -> bool {
+    let info: String = server.command(&["INFO", "persistence"]);
+    let section = paragraphs(PAGE, "A server that has data").concat();
+    let mut fields = inline_code(&section).filter(|code| code.starts_with("aof_"));
+    fields.all(|field| info.lines().any(|line| line == field))
+}
+
+fn start_job(server: &Server, login: &str) -> Process {
+    let mut job = CommandLine::without_nodes("run --ttl 12s --kill-after 100ms locks:job")
+        .variable("REDLOCK_NODES", &format!("redis://{login}@{}", server.address()))
+        .script("echo up >up; while [ ! -e go ]; do sleep 0.1; done")
+        .start();
+    job.wait_for("up");
+    job
+}
+
+/// Asserts that the job extends its lock on the restarted server, and then ends normally.
+fn assert_job_survives(server: &Server, mut job: Process) {
+    let mut left = server.ttl("locks:job");
+    let is_extended = |left: &mut _| mem::replace(left, server.ttl("locks:job")) < *left;
+    assert!(soon(|| is_extended(&mut left) || job.has_ended()), "{}", job.err());
+    fs::write(job.path("go"), "").unwrap();
+    let ended = job.finish();
+    assert_eq!(ended.code, 0, "{ended:?}");
+}
+
+const PAGE: &str = include_str!("../../../docs/servers.md");
+/// The words with which the page refers to users such as `SHOP_USER`.
+const OTHER_USERS: &str = "other applications' users";
+const SHOP_USER: &str = "user shop on >SHOP_PASSWORD ~shop:* +@all -@dangerous\n";
