@@ -204,8 +204,8 @@ pub(crate) struct Run {
     /// guard].
     ///
     /// A server that restarts may have forgotten locks. With the guard, a server can only renew its votes
-    /// for held locks until it has been running for TIME. After a majority of the servers start, no lock is
-    /// therefore granted for TIME. TIME also limits --ttl and --at-least.
+    /// for held locks until it has been running for TIME. If a majority of the servers start or restart
+    /// together, no run can acquire a lock until TIME has passed. TIME also limits --ttl and --at-least.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
     #[arg(help_heading = "Advanced")]
     pub(crate) max_ttl: Option<Duration>,

@@ -217,11 +217,10 @@ impl Server {
         (self.user, self.password) = (user, Some(password.to_owned()));
     }
 
-    /// Appends `lines` to the server's configuration file. They take effect at the next restart.
-    pub fn append_to_config(&self, lines: &str) {
-        let path = self.folder.path().join(CONFIG_FILE);
-        let config = fs::read_to_string(&path).expect("the server should have a configuration file");
-        fs::write(path, config + lines).expect("the server's directory should be writable");
+    /// Replaces the contents of the server's configuration file. They take effect at the next restart.
+    pub fn write_config(&self, config: &str) {
+        assert!(self.config.is_some(), "the server should have been started with a configuration file");
+        fs::write(self.folder.path().join(CONFIG_FILE), config).expect("a writable directory");
     }
 
     /// Runs a command on a new connection, and returns the reply.

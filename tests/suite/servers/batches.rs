@@ -16,13 +16,12 @@ use crate::{
     manual::paragraphs,
 };
 
-/// The test counts the items that run after the loss of the lock, so a slow machine does not fail it.
+/// The test counts the items that run after the loss instead of measuring time, so a slow machine passes too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn using_stops_a_busy_batch_over_redis_rs() {
     let advice = paragraphs(include_str!("../../../docs/options.md"), "Batches").concat();
     assert!(advice.contains(&format!("`for_each_concurrent({WIDTH}, ..)`")));
-    let consumes_budget =
-        advice.contains("begin each future with `tokio::task::coop::consume_budget().await`");
+    assert!(advice.contains("begin each future with `tokio::task::coop::consume_budget().await`"));
     let server = Server::start();
     let redlock = manager_of([Adapter::RedisRs.open(&server.url())]);
     let (in_time, late) = (AtomicUsize::new(0), AtomicUsize::new(0));
@@ -32,9 +31,8 @@ async fn using_stops_a_busy_batch_over_redis_rs() {
         server.command::<()>(&["DEL", "batch"]);
         let items = stream::iter((0..100_000).take_while(|_| late.load(Relaxed) < 10 * MAX_LATE_ITEMS));
         let run_item = async |item: u32| {
-            if consumes_budget {
-                tokio::task::coop::consume_budget().await;
-            }
+            // Without this line, thousands of items run after the loss.
+            tokio::task::coop::consume_budget().await;
             if let Ok(lock) = redlock.try_lock(format!("item:{item}"), TTL).await {
                 if lease.is_valid() { &in_time } else { &late }.fetch_add(1, Relaxed);
                 // This stands for synchronous work.

@@ -13,29 +13,39 @@ use crate::{
 
 #[test]
 fn running_job_other_user_and_data_survive_the_conversion() {
-    let mut server = Server::start_with_config("requirepass OLD_PASSWORD\n", "default", "OLD_PASSWORD");
+    let mut config = vec!["requirepass OLD_PASSWORD"];
+    let mut server = Server::start_with_config(config[0], "default", "OLD_PASSWORD");
     server.command::<()>(&["SET", "shop:cart", "socks"]);
     server.command::<()>(&["SAVE"]);
     let (mut login, mut job) = ("default:OLD_PASSWORD", None);
 
     for step in paragraphs(PAGE, "A server that has data").iter().filter(|text| is_step(text)) {
         if step.contains("`ACL SETUSER`") {
-            create_users(&server, step);
+            let users = create_users(&server, step);
+            if step.contains("[make them permanent]") {
+                config.extend(users);
+                server.write_config(&config.join("\n"));
+            }
+        } else if step.contains("move all clients to their new users") {
             login = "locker:LOCKER_PASSWORD";
-            continue;
-        }
-        // The job runs through all other steps, with the login that the clients have by then.
-        job.get_or_insert_with(|| start_job(&server, login));
-        if let Some(command) = inline_code(step).find(|code| code.starts_with("CONFIG SET")) {
-            assert!(!shows_the_awaited_fields(&server), "the page's check passes even if this step fails");
+            // An unplanned restart must not lock out the clients that have moved.
+            server.restart();
+        } else if let Some(command) = inline_code(step).find(|code| code.starts_with("CONFIG SET appendonly"))
+        {
+            // The job runs through the remaining steps, with the login that the clients have by now.
+            job = Some(start_job(&server, login));
+            assert!(!shows_the_awaited_fields(&server), "the page's check must not pass before this step");
             server.command::<()>(&command.split(' ').collect::<Vec<_>>());
         } else if step.contains("`INFO persistence`") {
             wait_until("the append-only file is complete", || shows_the_awaited_fields(&server));
         } else if step.contains("[configuration block]") {
-            server.append_to_config(code_block(PAGE, "Settings"));
-            if step.contains(OTHER_USERS) {
-                server.append_to_config(SHOP_USER);
+            assert!(shows_the_awaited_fields(&server), "a crash after this step would erase the data");
+            if step.contains("exactly once") {
+                config.retain(|line| !line.starts_with("user "));
             }
+            config.push(code_block(PAGE, "Settings"));
+            config.extend(step.contains(OTHER_USERS).then_some(SHOP_USER));
+            server.write_config(&config.join("\n"));
         } else {
             assert!(step.contains("[Restart the server]"), "the test cannot follow this step: {step}");
             server.log_in_as("admin", "ADMIN_PASSWORD");
@@ -51,14 +61,16 @@ fn running_job_other_user_and_data_survive_the_conversion() {
     assert!(connect("default:OLD_PASSWORD").is_err(), "the block has not taken effect");
 }
 
-/// Creates the users that `step` names, with their rules from the configuration block.
-fn create_users(server: &Server, step: &str) {
+/// Creates the users that `step` names, and returns the lines that declare them in a configuration file.
+fn create_users(server: &Server, step: &str) -> Vec<&'static str> {
     let is_named = |line: &&str| inline_code(step).any(|name| line.starts_with(&format!("user {name} on ")));
-    let named = code_block(PAGE, "Settings").lines().filter(is_named);
-    for line in named.chain(step.contains(OTHER_USERS).then_some(SHOP_USER)) {
-        let rules: Vec<&str> = line.split_whitespace().skip(1).collect();
+    let mut users: Vec<&str> = code_block(PAGE, "Settings").lines().filter(is_named).collect();
+    users.extend(step.contains(OTHER_USERS).then_some(SHOP_USER));
+    for line in &users {
+        let rules: Vec<&str> = line.split(' ').skip(1).collect();
         server.command::<()>(&[&["ACL", "SETUSER"], &rules[..]].concat());
     }
+    users
 }
 
 /// Returns whether `INFO persistence` shows every field that the page tells the reader to wait for.
@@ -91,4 +103,4 @@ fn assert_job_survives(server: &Server, mut job: Process) {
 const PAGE: &str = include_str!("../../../docs/servers.md");
 /// The words with which the page refers to users such as `SHOP_USER`.
 const OTHER_USERS: &str = "other applications' users";
-const SHOP_USER: &str = "user shop on >SHOP_PASSWORD ~shop:* +@all -@dangerous\n";
+const SHOP_USER: &str = "user shop on >SHOP_PASSWORD ~shop:* +@all -@dangerous";

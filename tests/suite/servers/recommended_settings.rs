@@ -125,6 +125,7 @@ fn rule_for_other_applications_forbids_the_commands_that_delete_every_lock() {
 #[test]
 fn replica_synchronizes_and_sentinel_fails_over_with_the_printed_logins() {
     let advice = advice_with("**Replicas and Sentinels");
+    assert!(advice.contains("on every server, including the primary"));
     let (mut for_servers, mut for_sentinel) = (String::new(), String::new());
     for setting in inline_code(&advice).filter(|code| *code != "admin") {
         let value = if setting.ends_with("user") { "admin" } else { "ADMIN_PASSWORD" };
