@@ -22,7 +22,7 @@ fn running_job_other_user_and_data_survive_the_conversion() {
     for step in paragraphs(PAGE, "A server that has data").iter().filter(|text| is_step(text)) {
         if step.contains("`ACL SETUSER`") {
             let users = create_users(&server, step);
-            if step.contains("[make them permanent]") {
+            if step.contains("[make all these users permanent]") {
                 config.extend(users);
                 server.write_config(&config.join("\n"));
             }
@@ -38,8 +38,12 @@ fn running_job_other_user_and_data_survive_the_conversion() {
             server.command::<()>(&command.split(' ').collect::<Vec<_>>());
         } else if step.contains("`INFO persistence`") {
             wait_until("the append-only file is complete", || shows_the_awaited_fields(&server));
+            config.extend(step.contains("make `appendonly yes` permanent").then_some("appendonly yes"));
+            server.write_config(&config.join("\n"));
+            // An unplanned restart must not turn the append-only file off again.
+            server.restart();
         } else if step.contains("[configuration block]") {
-            assert!(shows_the_awaited_fields(&server), "a crash after this step would erase the data");
+            assert!(shows_the_awaited_fields(&server), "the append-only file is off or incomplete");
             if step.contains("exactly once") {
                 config.retain(|line| !line.starts_with("user "));
             }
