@@ -107,8 +107,9 @@ impl Server {
     }
 
     fn signal(&self, signal: &str) {
-        let process = self.process.lock().unwrap().id().to_string();
-        assert!(Command::new("kill").args([signal, &process]).status().unwrap().success());
+        // Use the shell's built-in `kill`, because slim systems have no program of that name.
+        let script = format!("kill {signal} {}", self.process.lock().unwrap().id());
+        assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
     }
 
     fn kill(&self) {

@@ -14,8 +14,8 @@ use crate::cli::process::{CommandLine, Process, in_parallel, is_running, send_si
 /// The kinds of process that [`JOB`] starts. Each process writes its PID to a file named after its kind.
 const PROCESS_KINDS: [&str; 6] = ["background", "group", "session", "orphan", "thread", "daemon"];
 
-/// A script that starts one process of each kind in `PROCESS_KINDS`, waits for the file `go`, and exits with
-/// the code in that file. It uses `timeout` because that program moves its command to a new process group.
+/// A script that starts one process of each kind in `PROCESS_KINDS`, and then writes its PID to the file
+/// `up`. It uses `timeout` because that program moves its command to a new process group.
 const JOB: &str = r#"
 ulimit -c 0
 step='echo $$ >$0; exec sleep 100'
@@ -27,8 +27,6 @@ setsid sh -c "$step" session &
 (setsid sh -c "$step" daemon &)
 for shape in background group session orphan thread daemon; do until [ -s $shape ]; do sleep 0.2; done; done
 echo $$ >up
-until [ -s go ]; do sleep 0.2; done
-exit $(cat go)
 "#;
 
 /// The C source of a program that moves to its own process group, and keeps running after its main thread has
@@ -132,11 +130,17 @@ fn pids(process: &Process, files: &[&str]) -> KillOnDrop {
     )
 }
 
-/// Starts [`JOB`] with `arguments`, and waits until all of its processes are running.
+/// Starts [`JOB`] with `arguments`, and waits until all of its processes are running. The command then waits
+/// for a signal, or for an exit code in the file `go`.
 fn start_job(servers: &[Server], arguments: &str, ending: Ending, thread: &Path) -> Process {
     let trap = match ending {
         Ending::Trapped(signal) => format!("trap 'exit 0' {}", signal.as_raw()),
         _ => String::new(),
+    };
+    let wait = match ending {
+        // Replace the shell, because `sh` can be bash, which survives SIGQUIT and sometimes SIGINT.
+        Ending::Untrapped(_) => "exec sleep 100",
+        _ => "until [ -s go ]; do sleep 0.2; done; exit $(cat go)",
     };
     // On a busy machine, `--at-most` may stop the job before it has started all of its processes. In that
     // case, try again with a longer limit.
@@ -151,7 +155,7 @@ fn start_job(servers: &[Server], arguments: &str, ending: Ending, thread: &Path)
         };
         let line = CommandLine::new(servers, &format!("run {options} {arguments}")).with_default_signals();
         let line = line.variable("THREAD", thread.to_str().unwrap());
-        let mut process = line.script(&format!("{trap}{JOB}")).start();
+        let mut process = line.script(&format!("{trap}{JOB}{wait}")).start();
         assert!(soon(|| process.has_ended() || process.read("up").ends_with('\n')), "{ending:?}");
         if process.read("up").ends_with('\n') {
             return process;
@@ -188,7 +192,12 @@ fn check_endings(options: &str, cases: Vec<Case>) {
         match ending {
             Ending::Exit(code) => fs::write(process.path("go"), code.to_string()).unwrap(),
             Ending::Crash => send_signal(process.read("up").trim(), Signal::KILL),
-            Ending::Untrapped(signal) | Ending::Trapped(signal) => process.signal(signal),
+            Ending::Untrapped(signal) => {
+                let program = format!("/proc/{}/comm", process.read("up").trim());
+                assert!(soon(|| fs::read_to_string(&program).unwrap() == "sleep\n"));
+                process.signal(signal);
+            }
+            Ending::Trapped(signal) => process.signal(signal),
             Ending::TimeLimit => {}
             Ending::LostLock => servers.iter().for_each(|server| server.command::<()>(&["DEL", &name])),
             Ending::RedlockKilled => process.signal(Signal::KILL),
@@ -313,7 +322,7 @@ fn watchdog_does_not_rescan_procfs_for_each_process_group_in_own_pid_namespace()
     let wrapper =
         r#"exec unshare --pid --fork --kill-child --mount-proc sh -c '"$@" & exec sleep 60' sh "$@""#;
     let script = r#"
-watchdog=$(pgrep -P $PPID -x redlock)
+for pid in $(cat /proc/$PPID/task/*/children); do grep -qx redlock /proc/$pid/comm && watchdog=$pid; done
 for i in $(seq 100); do setsid sleep 60 & done
 trap 'terms=x$terms' TERM
 kill -TERM $PPID; until [ "$terms" = x ]; do sleep 0.1; done

@@ -540,9 +540,10 @@ fn process_limit_causes_a_clean_failure_in_own_pid_namespace() {
     let servers = Server::start_some(3);
     in_parallel(1..=12, |limit| {
         let user = 23_400 + limit;
+        // `dac_override` lets that user run a binary in a private directory, such as `/root`.
         let wrapper = format!(
-            "chmod 777 .; exec unshare --pid --fork --kill-child --mount-proc \
-             setpriv --reuid {user} --clear-groups prlimit --nproc={limit} \"$@\""
+            "exec unshare --pid --fork --kill-child --mount-proc setpriv --reuid {user} --clear-groups \
+             --inh-caps +dac_override --ambient-caps +dac_override prlimit --nproc={limit} \"$@\""
         );
         let line = CommandLine::new(&servers, &format!("run x{limit}")).wrapped_in(&wrapper);
         let ended = line.script("true").finish();

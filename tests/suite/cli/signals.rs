@@ -210,7 +210,8 @@ fn command_gets_its_own_process_group_unless_in_foreground_mode() {
     let servers = Server::start_some(3);
     for (options, has_own_group) in [("", true), ("--foreground", false)] {
         let line = CommandLine::new(&servers, &format!("run {options} x"));
-        let mut process = line.script("echo $$ $(ps -o pgid= -p $$) >ids; sleep 20").start();
+        // The fifth field of `stat` is the process group.
+        let mut process = line.script("echo $$ $(cut -d ' ' -f 5 /proc/$$/stat) >ids; sleep 20").start();
         let ids = process.wait_for("ids");
         let (pid, group) = ids.split_once(' ').unwrap();
         assert_eq!(pid == group.trim(), has_own_group, "{ids}");
@@ -221,10 +222,10 @@ fn command_gets_its_own_process_group_unless_in_foreground_mode() {
 }
 
 /// A wrapper script that runs `redlock` as an unprivileged user. That user can start processes as another
-/// user, as with sudo, but cannot send signals to those processes.
+/// user, as with sudo, but cannot send signals to those processes. `dac_override` lets the user reach the
+/// test's directory, and a binary in a private directory such as `/root`.
 const AS_UNPRIVILEGED_USER: &str = r#"
-chmod 777 .
-caps=+setuid
+caps=+setuid,+dac_override
 exec unshare --pid --fork --kill-child --mount-proc \
     setpriv --reuid 65534 --inh-caps $caps --ambient-caps $caps "$@"
 "#;

@@ -7,7 +7,7 @@ use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::Signal;
 
 use crate::cli::{
-    process::{in_parallel, is_running, soon},
+    process::{helper_of, in_parallel, is_running, soon},
     process_tree::{KillOnDrop, start},
 };
 
@@ -58,8 +58,8 @@ fn sigkill_reaches_the_whole_job_and_is_reported() {
 #[test]
 fn sigkill_that_replaces_sigterm_after_the_expiry_is_reported() {
     let servers = Server::start_some(3);
-    let script = "echo $(pgrep -P $PPID -x redlock) >other; exec sleep 100";
-    let (mut process, watchdog) = start(&servers, "--ttl 6s", script);
+    let (mut process, _command) = start(&servers, "--ttl 6s", "echo $$ >other; exec sleep 100");
+    let watchdog = KillOnDrop(vec![helper_of(&process, "watchdog").unwrap()]);
     // Suspend `redlock` first, so that it cannot replace the watchdog.
     process.signal(Signal::STOP);
     drop(watchdog);
