@@ -138,7 +138,7 @@ fn start_job(servers: &[Server], arguments: &str, ending: Ending, thread: &Path)
         _ => String::new(),
     };
     let wait = match ending {
-        // Replace the shell, because `sh` can be bash, which survives SIGQUIT and sometimes SIGINT.
+        // Replace the shell with `sleep`, because `sh` can be bash, which can survive SIGQUIT and SIGINT.
         Ending::Untrapped(_) => "exec sleep 100",
         _ => "until [ -s go ]; do sleep 0.2; done; exit $(cat go)",
     };

@@ -78,7 +78,7 @@ async fn unanswered_requests_stop_counting_toward_the_limit_when_the_client_reco
 }
 
 #[tokio::test]
-async fn too_many_unanswered_requests_to_one_master_do_not_block_other_masters() {
+async fn too_many_unanswered_requests_to_one_cluster_master_do_not_block_other_masters() {
     let cluster = Cluster::start_stable(2);
     let node = over_a_client(&format!("redis-cluster://{}", cluster.servers[0].address())).await;
     let stopped = cluster.owner("a");
