@@ -1,4 +1,4 @@
-//! Tests the procedures in `docs/servers.md` that stop one server after another: restarts and replacements.
+//! Tests the procedures in `docs/restarts.md` that stop one server after another: restarts and replacements.
 //! Each node comes back without the keys of the running jobs, and only a successful extension restores them.
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Checks that `docs/servers.md` correctly lists the commands that each lock operation sends to a server. The
-//! test records the commands with `MONITOR`, and compares them with the rows of the page's table.
+//! Checks that `docs/connections.md` correctly lists the commands that each lock operation sends to a server.
+//! The test records the commands with `MONITOR`, and compares them with the rows of the page's table.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -7,7 +7,7 @@ use redlock_core::{Lock, LockRequest, Note, Redlock, UnlockOutcome};
 use redlock_tests::harness::server::{Server, manager};
 
 const TTL: Duration = Duration::from_secs(60);
-const SERVER_DOCS: &str = include_str!("../../../docs/servers.md");
+const PAGE: &str = include_str!("../../../docs/connections.md");
 
 /// A function that turns a plain request into a request for a particular kind of lock.
 type Kind = fn(LockRequest) -> LockRequest;
@@ -34,8 +34,8 @@ async fn commands_sent_to_a_server_match_the_documentation() {
     };
     let assert_documented = |what: &str, names: &[String]| {
         let start = format!("| {what} | `");
-        let row = SERVER_DOCS.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix("` |"));
-        let row = row.unwrap_or_else(|| panic!("docs/servers.md has no row for {what}"));
+        let row = PAGE.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix("` |"));
+        let row = row.unwrap_or_else(|| panic!("docs/connections.md has no row for {what}"));
         // The page lists the commands for Redis 7.0 and later. Redis 6.2 gets `EVAL` instead of `SET` and
         // `EVALSHA`, and its `MONITOR` does not show `HELLO` and `CLIENT`.
         let for_this_server = |name| match name {
