@@ -20,7 +20,7 @@ use crate::{
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn using_stops_a_busy_batch_over_redis_rs() {
     let advice = paragraphs(include_str!("../../../docs/options.md"), "Batches").concat();
-    assert!(advice.contains(&format!("`for_each_concurrent({WIDTH}, ..)`")));
+    assert!(advice.contains(&format!("at most {WIDTH} calls at once")));
     assert!(advice.contains("begin each future with `tokio::task::coop::consume_budget().await`"));
     let server = Server::start();
     let redlock = manager_of([Adapter::RedisRs.open(&server.url())]);

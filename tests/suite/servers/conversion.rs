@@ -107,4 +107,4 @@ fn assert_job_survives(server: &Server, mut job: Process) {
 const PAGE: &str = include_str!("../../../docs/servers.md");
 /// The words with which the page refers to users such as `SHOP_USER`.
 const OTHER_USERS: &str = "other applications' users";
-const SHOP_USER: &str = "user shop on >SHOP_PASSWORD ~shop:* +@all -@dangerous";
+const SHOP_USER: &str = "user shop on >SHOP_PASSWORD ~shop:* +@all -@dangerous +role";

@@ -112,14 +112,19 @@ fn locker_may_not_sort_with_the_block_or_with_the_table_of_permissions() {
 #[test]
 fn rule_for_other_applications_forbids_the_commands_that_delete_every_lock() {
     let (server, _) = start();
-    let advice = advice_with("**Deleted keys.**");
-    let rule = inline_code(&advice).find(|code| code.starts_with('-')).expect("the page should name a rule");
-    server.command::<()>(&["ACL", "SETUSER", "shop", "on", ">secret", "~shop:*", "+@all", rule]);
-    let url = format!("redis://shop:secret@{}", server.address());
-    for command in ["FLUSHALL", "FLUSHDB", "SWAPDB 0 1", "REPLICAOF NO ONE", "DEL locks:job"] {
+    let url = add_other_application(&server);
+    let evict = "CONFIG SET maxmemory-policy allkeys-lru";
+    for command in ["FLUSHALL", "FLUSHDB", "SWAPDB 0 1", "REPLICAOF NO ONE", "DEL locks:job", evict] {
         assert_eq!(error_code(&url, command).as_deref(), Some("NOPERM"), "{command}");
     }
     assert_eq!(error_code(&url, "DEL shop:cart"), None);
+}
+
+/// A Sentinel client sends `ROLE` to check that it has reached the primary.
+#[test]
+fn rule_for_other_applications_allows_role() {
+    let (server, _) = start();
+    assert_eq!(error_code(&add_other_application(&server), "ROLE"), None);
 }
 
 #[test]
@@ -172,6 +177,15 @@ fn start() -> (Server, String) {
     let server = Server::start_with_config(code_block(PAGE, "Settings"), "admin", "ADMIN_PASSWORD");
     let url = format!("redis://locker:LOCKER_PASSWORD@{}", server.address());
     (server, url)
+}
+
+/// Creates a user whose rules end as the page advises for other applications, and returns that user's URL.
+fn add_other_application(server: &Server) -> String {
+    let advice = advice_with("**Deleted keys.**");
+    let rules = inline_code(&advice).find(|code| code.starts_with('-')).expect("the page should name a rule");
+    let command = format!("ACL SETUSER shop on >secret ~shop:* +@all {rules}");
+    server.command::<()>(&command.split(' ').collect::<Vec<_>>());
+    format!("redis://shop:secret@{}", server.address())
 }
 
 /// Returns the paragraph of the section "Settings" that contains `text`.
