@@ -76,6 +76,7 @@ mod runtimes {
 #[cfg(target_os = "linux")]
 mod servers {
     mod acl;
+    mod batch_recipe;
     mod batches;
     mod cluster;
     mod cluster_errors;
