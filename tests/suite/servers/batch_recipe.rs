@@ -24,11 +24,11 @@ use crate::{
 };
 
 // The recipe begins here.
-async fn run_batch(
+async fn run_batch<F: Future<Output = ()>>(
     redlock: &Redlock,
     lease: Lease,
     names: Vec<String>,
-    work: impl Fn(&str),
+    work: impl Fn(String) -> F,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let run_item = async |name: String| {
         let lock = match redlock.try_lock(&name, Duration::from_secs(60)).await {
@@ -38,8 +38,8 @@ async fn run_batch(
         if !lease.is_valid() {
             return Err("the batch has lost its lock".into());
         }
-        work(&name);
-        lock.unlock().await?;
+        work(name).await; // The work must finish within the item's TTL.
+        let _ = lock.unlock().await; // A failed release should not cancel the other items.
         Ok(())
     };
     stream::iter(names).map(Ok).try_for_each_concurrent(256, run_item).await
@@ -68,7 +68,7 @@ fn no_item_begins_under_the_next_holder_on_smol() {
 
 /// The batch runs in a spawned task, which also checks that the sample's future is `Send`.
 #[rstest]
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn batch_skips_a_held_item_and_runs_the_others(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
 ) {
@@ -78,7 +78,10 @@ async fn batch_skips_a_held_item_and_runs_the_others(
 
     let task = tokio::spawn(async move {
         let done = Mutex::new(Vec::new());
-        let work = |name: &str| done.lock().unwrap().push(name.to_owned());
+        let work = |name: String| async {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            done.lock().unwrap().push(name);
+        };
         let batch = redlock.using("batch", TTL, |lease| run_batch(&redlock, lease, names(600), work));
         batch.await.unwrap().unwrap();
         done.into_inner().unwrap()
@@ -90,6 +93,18 @@ async fn batch_skips_a_held_item_and_runs_the_others(
     assert_eq!(server.command::<Vec<String>>(&["KEYS", "*"]), ["item:0000"]);
 }
 
+#[tokio::test]
+async fn failed_release_of_an_item_does_not_fail_the_batch() {
+    let server = Server::start();
+    let redlock = manager_of([Adapter::RedisRs.open(&server.url())]);
+    let server = Mutex::new(server);
+    let work = |_| async { server.lock().unwrap().kill() };
+
+    let result = redlock.using("batch", TTL, |lease| run_batch(&redlock, lease, names(1), work)).await;
+
+    assert!(matches!(result, Ok(Ok(()))), "{result:?}");
+}
+
 /// Runs a batch that outlasts its `max_hold`, while a second client waits for the outer lock. The test counts
 /// items instead of measuring time, so a slow machine passes too.
 async fn assert_no_item_begins_under_the_next_holder(redlock: &Redlock, server: &Server) {
@@ -97,7 +112,7 @@ async fn assert_no_item_begins_under_the_next_holder(redlock: &Redlock, server: 
     redlock.lock("connect", TTL).await.unwrap().unlock().await.unwrap();
     let is_taken_over = Arc::new(AtomicBool::new(false));
     let (in_time, late) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let work = |_: &str| {
+    let work = |_| async {
         if is_taken_over.load(SeqCst) { &late } else { &in_time }.fetch_add(1, SeqCst);
         // This stands for synchronous work. The whole batch would take at least 20 s.
         thread::sleep(Duration::from_millis(10));
