@@ -1,5 +1,5 @@
-//! Follows the advice in docs/options.md that makes a batch yield on tokio. It needs real servers, because
-//! whether a batch yields depends on how the client library delivers replies.
+//! Tests the advice on making a batch yield on tokio, from docs/options.md. The test needs real servers,
+//! because whether a batch yields depends on how the client library delivers replies.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
