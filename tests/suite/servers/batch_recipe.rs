@@ -38,7 +38,7 @@ async fn run_batch<F: Future<Output = ()>>(
         if !lease.is_valid() {
             return Err("the batch has lost its lock".into());
         }
-        work(name).await; // The work must finish within the item's TTL.
+        work(name).await; // The work should not block the thread, and must finish within the item's TTL.
         let _ = lock.unlock().await; // A failed release should not cancel the other items.
         Ok(())
     };
