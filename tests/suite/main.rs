@@ -125,6 +125,7 @@ mod in_memory {
     mod combinators;
     mod contention;
     mod duplicate_servers;
+    mod enclosing_lock;
     mod errors;
     mod expired;
     mod extending;
