@@ -253,6 +253,28 @@ fn command_crash_kills_children_that_ignore_sigterm() {
     assert!(!is_running(&worker.0[0]) && everywhere(&servers, "x", None));
 }
 
+/// `/proc` reports the start of a process in ticks of 10 ms. The wrapper starts its process just after a tick
+/// has begun, so that even a debug build of `redlock` could start the job within the same tick. Cargo's
+/// library path and the default options would slow that start down.
+#[test]
+fn process_that_the_caller_started_just_before_the_run_is_not_stopped() {
+    let wrapper = r#"
+unset LD_LIBRARY_PATH
+read before rest </proc/uptime
+while read now rest </proc/uptime && [ "$now" = "$before" ]; do :; done
+sleep 100 & echo $! >other
+exec "$@""#;
+    let servers = Server::start_some(1);
+    for run in 0..20 {
+        let line = CommandLine::new(&servers, &format!("run --no-note --no-wait x{run}")).wrapped_in(wrapper);
+        let mut process = line.script("kill -KILL $$").start();
+        let ended = process.wait();
+        let other = pids(&process, &["other"]);
+        assert!(is_running(&other.0[0]), "run {run}: {}", ended.err);
+        assert_eq!((ended.code, ended.err.as_str()), (137, ""), "run {run}");
+    }
+}
+
 #[test]
 fn child_that_handles_a_forwarded_signal_gets_a_grace_period_to_finish() {
     let script = r#"
