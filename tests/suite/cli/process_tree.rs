@@ -254,8 +254,8 @@ fn command_crash_kills_children_that_ignore_sigterm() {
 }
 
 /// `/proc` reports the start of a process in ticks of 10 ms. The wrapper starts its process just after a tick
-/// has begun, so that even a debug build of `redlock` could start the job within the same tick. Cargo's
-/// library path and the default options would slow that start down.
+/// has begun, so that even a debug build of `redlock` could start the job within the same tick. To speed
+/// up that start, the test unsets Cargo's library path, and passes `--no-note` and `--no-wait`.
 #[test]
 fn process_that_the_caller_started_just_before_the_run_is_not_stopped() {
     let wrapper = r#"

@@ -18,7 +18,7 @@ use rstest::rstest;
 
 const OUTER_TTL: Duration = Duration::from_secs(1);
 const ITEM_TTL: Duration = Duration::from_secs(60);
-/// The number of items in a batch. `join_all` polls every future each time only if it has at most 30.
+/// The number of items in a batch. With more than 30 futures, `join_all` would poll only the woken ones.
 const ITEMS: usize = 30;
 /// How long the work of one item blocks the thread. The outer lock expires after 20 items.
 const WORK: Duration = Duration::from_millis(50);

@@ -111,7 +111,7 @@ async fn assert_batch_stops_at_the_loss(redlock: &Redlock) {
     });
     let result = batch.max_hold(OUTER_TTL).await;
 
-    // The lock can end between the library's check and the start of one item.
+    // The outer lock can expire between the library's check and the start of one item.
     let (in_time, late) = (in_time.get(), late.get());
     assert!(in_time > 0 && late <= 1, "{in_time} items began before the loss, and {late} after it");
     assert!(matches!(&result, Err(Error::Lost(_))), "{result:?}");
