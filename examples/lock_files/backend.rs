@@ -14,7 +14,7 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    io::{self, ErrorKind},
+    io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
     sync::mpsc,
     thread,
@@ -150,8 +150,8 @@ fn update_keys<T>(
 ) -> io::Result<Option<T>> {
     let (file, new_file) = (directory.join("keys"), directory.join("keys.new"));
     // Closing the file releases the file lock. With Rust 1.89 or newer, you can use `File::lock` instead of
-    // the `fs4` crate.
-    let lock = File::options().create(true).append(true).open(directory.join("lock"))?;
+    // the `fs4` crate. Windows cannot lock a file that is open only for appending.
+    let lock = File::options().create(true).read(true).append(true).open(directory.join("lock"))?;
     fs4::FileExt::lock(&lock)?;
     if is_abandoned() {
         return Ok(None);
@@ -167,8 +167,10 @@ fn update_keys<T>(
     if keys != before {
         // Write a new file, flush it to disk, and only then rename it over the old file. After a crash, the
         // directory therefore contains either the old keys or the new keys, never a partial file.
-        fs::write(&new_file, serde_json::to_vec(&keys)?)?;
-        File::open(&new_file)?.sync_all()?;
+        let mut writer = File::create(&new_file)?;
+        writer.write_all(&serde_json::to_vec(&keys)?)?;
+        writer.sync_all()?;
+        drop(writer);
         fs::rename(&new_file, &file)?;
         #[cfg(unix)]
         File::open(directory)?.sync_all()?;

@@ -192,7 +192,7 @@ impl NodeControl for FaultyDirectory {
 }
 
 fn lock_file(directory: &Path) -> File {
-    File::options().create(true).append(true).open(directory.join("lock")).unwrap()
+    File::options().create(true).read(true).append(true).open(directory.join("lock")).unwrap()
 }
 
 /// The environment variable that marks a child process and gives it the path of the shared directory.
