@@ -5,7 +5,7 @@
 use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::process::{CommandLine, Process, in_parallel, is_running, soon};
+use crate::cli::process::{CommandLine, Process, in_parallel, is_released, is_running, soon};
 
 /// Scripts that start a descendant in a new session, each with a description. The descendant writes its PID
 /// to the file `other` once it is running. The final `true` stops the shell from calling `exec` on its last
@@ -90,7 +90,7 @@ fn descendants_in_other_sessions_are_stopped_with_the_command() {
         assert!(gone, "{description} is still running, {cause:?}: {}", ended.err);
         assert!(!ended.err.contains("not stopped"), "{description}, {cause:?}: {}", ended.err);
         assert!(
-            cause == StopCause::Signal(Signal::KILL) || everywhere(&servers, &name, None),
+            cause == StopCause::Signal(Signal::KILL) || is_released(&servers, &name),
             "{description}, {cause:?}"
         );
     });
@@ -106,7 +106,7 @@ fn lock_is_held_until_a_descendant_that_ignores_sigterm_exits() {
     kill(&descendant);
     assert!(reported && held, "{}", process.err());
     assert_eq!(process.wait().code, 143);
-    assert!(everywhere(&servers, "x", None));
+    assert!(is_released(&servers, "x"));
 }
 
 /// Imitates a service manager, which sends SIGTERM and then SIGKILL if the service does not exit in time. The

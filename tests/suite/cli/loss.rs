@@ -10,7 +10,9 @@ use std::{
 use redlock_tests::harness::server::Server;
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, Process, in_parallel, is_extended, is_running, reports_stall, soon};
+use crate::cli::process::{
+    CommandLine, Process, in_parallel, is_extended, is_removed_soon, is_running, reports_stall, soon,
+};
 
 /// The TTL that most of these tests pass to `--ttl`. It is this long because the watchdog has only a sixth of
 /// the TTL to stop the command, and that must be enough on a busy machine.
@@ -57,7 +59,7 @@ fn command_is_stopped_when_another_client_overwrites_the_keys() {
         servers[..2].iter().all(|server| ended.err.contains(&format!("{}: refused", server.address())));
     assert!(refused, "{}", ended.err);
     assert!(servers[..2].iter().all(|server| server.get("x").as_deref() == Some("another")));
-    assert_eq!(servers[2].get("x"), None);
+    assert!(is_removed_soon(&servers[2], "x"));
 }
 
 #[test]

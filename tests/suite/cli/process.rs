@@ -242,6 +242,20 @@ pub(crate) fn is_extended(server: &Server) -> bool {
     })
 }
 
+/// Returns whether a `redlock` process that has exited released `key` on all `servers`. `redlock` waits for a
+/// majority of the servers, so their keys must be gone already. The other servers may follow later.
+pub(crate) fn is_released(servers: &[Server], key: &str) -> bool {
+    let released = servers.iter().filter(|server| server.get(key).is_none()).count();
+    released > servers.len() / 2 && servers.iter().all(|server| is_removed_soon(server, key))
+}
+
+/// Waits for a release that `redlock` sent but did not wait for, and returns whether it removed `key` from
+/// `server`. A key that expires does not count, because `soon` can outlast the TTL.
+pub(crate) fn is_removed_soon(server: &Server, key: &str) -> bool {
+    let start = Instant::now();
+    server.ttl(key).is_none_or(|ttl| soon(|| server.get(key).is_none()) && start.elapsed() < ttl)
+}
+
 /// Runs `test` for every case, each on its own thread. This saves time, because the cases mostly wait.
 pub(crate) fn in_parallel<C: Send>(cases: impl IntoIterator<Item = C>, test: impl Fn(C) + Sync) {
     let test = &test;

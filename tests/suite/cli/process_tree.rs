@@ -9,7 +9,7 @@ use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::cli::process::{CommandLine, Process, in_parallel, is_running, send_signal, soon};
+use crate::cli::process::{CommandLine, Process, in_parallel, is_released, is_running, send_signal, soon};
 
 /// The kinds of process that [`JOB`] starts. Each process writes its PID to a file named after its kind.
 const PROCESS_KINDS: [&str; 6] = ["background", "group", "session", "orphan", "thread", "daemon"];
@@ -250,7 +250,7 @@ fn command_crash_kills_children_that_ignore_sigterm() {
     let message = "redlock: the command was killed by SIGKILL: stopping its remaining processes\n\
                    redlock: sent SIGKILL to the job, because it did not exit in time after SIGTERM\n";
     assert_eq!((ended.code, ended.err.as_str()), (137, message));
-    assert!(!is_running(&worker.0[0]) && everywhere(&servers, "x", None));
+    assert!(!is_running(&worker.0[0]) && is_released(&servers, "x"));
 }
 
 /// `/proc` reports the start of a process in ticks of 10 ms. The wrapper starts its process just after a tick
@@ -364,5 +364,5 @@ fn procfs_of_the_parent_namespace_is_ignored_in_own_pid_namespace() {
         CommandLine::new(&servers, "run x").wrapped_in(r#"exec unshare --pid --fork --kill-child "$@""#);
     let ended = line.script("sleep 100 & kill -TERM $PPID; wait").finish();
     assert_eq!(ended.code, 143, "{}", ended.err);
-    assert!(everywhere(&servers, "x", None));
+    assert!(is_released(&servers, "x"));
 }

@@ -7,16 +7,14 @@ use std::{fs, time::Duration};
 use redlock_tests::harness::server::{ReservedPort, Server, everywhere};
 use rustix::process::Signal;
 
-use crate::cli::process::{CommandLine, Process, in_parallel, is_extended, reports_stall, soon};
+use crate::cli::process::{
+    CommandLine, Process, in_parallel, is_extended, is_released, is_removed_soon, reports_stall, soon,
+};
 
 pub(super) mod tls;
 
 /// A lock token that stands for another client.
 const OTHER_TOKEN: &str = "ffffffffffffffffffffffffffffffff";
-
-fn is_released(servers: &[Server], key: &str) -> bool {
-    servers.iter().all(|server| server.get(key).is_none())
-}
 
 #[test]
 fn exit_code_is_passed_on_and_the_lock_is_released() {
@@ -307,7 +305,7 @@ fn no_quorum_error_names_each_node() {
         assert!(servers.iter().all(|server| ended.err.contains(&server.address())), "{}", ended.err);
         assert!(ended.err.contains("Connection refused"), "{}", ended.err);
     }
-    assert!(is_released(&servers[..1], "x"));
+    assert!(is_removed_soon(&servers[0], "x"));
 }
 
 #[test]
@@ -549,6 +547,6 @@ fn process_limit_causes_a_clean_failure_in_own_pid_namespace() {
         let ended = line.script("true").finish();
         let lines = ended.err.lines().count();
         assert!((ended.code, lines) == (0, 0) || (ended.code, lines) == (71, 1), "{limit}: {ended:?}");
-        assert!(soon(|| is_released(&servers, &format!("x{limit}"))), "{limit}: {ended:?}");
+        assert!(soon(|| everywhere(&servers, &format!("x{limit}"), None)), "{limit}: {ended:?}");
     });
 }

@@ -7,11 +7,9 @@ use std::{fs, time::Duration};
 use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::{Signal, kill_process_group};
 
-use crate::cli::process::{CommandLine, in_parallel, is_extended, is_running, soon, state_of};
-
-fn is_released(servers: &[Server], key: &str) -> bool {
-    servers.iter().all(|server| server.get(key).is_none())
-}
+use crate::cli::process::{
+    CommandLine, in_parallel, is_extended, is_released, is_removed_soon, is_running, soon, state_of,
+};
 
 #[test]
 fn signals_are_forwarded_to_the_command_and_its_children() {
@@ -139,7 +137,7 @@ fn signal_ends_the_wait_for_the_lock_without_leaving_keys_behind() {
         let ended = process.finish();
         assert_eq!((ended.code, ended.out.as_str()), (code, ""), "{}", ended.err);
         assert!(ended.err.contains("while waiting for the lock"), "{}", ended.err);
-        assert_eq!(servers[2].get("x"), None, "{signal:?}");
+        assert!(is_removed_soon(&servers[2], "x"), "{signal:?}");
     }
     assert!(servers[..2].iter().all(|server| server.get("x").as_deref() == Some("another")));
 }
@@ -153,7 +151,7 @@ fn signal_during_unanswered_lock_requests_does_not_leave_keys_behind() {
     process.signal(Signal::TERM);
     let ended = process.finish();
     assert_eq!((ended.code, ended.out.as_str()), (143, ""), "{}", ended.err);
-    assert_eq!(servers[2].get("x"), None);
+    assert!(is_removed_soon(&servers[2], "x"));
     servers[..2].iter().for_each(Server::resume);
     assert!(soon(|| everywhere(&servers, "x", None)));
 }

@@ -10,7 +10,7 @@ use redlock_tests::{
 };
 use serde_json::Value;
 
-use crate::cli::process::{CommandLine, Ended, soon};
+use crate::cli::process::{CommandLine, Ended, is_released, is_removed_soon, soon};
 
 const TOKEN_A: &str = "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa";
 const TOKEN_B: &str = "bbbbbbbbbbbbbbbbbbbbbbbbbbbbbbbb";
@@ -300,6 +300,7 @@ fn note_attached_to_a_lock_is_shown_to_other_clients_until_release() {
 
     fs::write(holder.path("go"), "").unwrap();
     assert_eq!(holder.finish().code, 0);
+    assert!(is_released(&servers, "x") && servers.iter().all(|server| is_removed_soon(server, "{x}:note")));
     let key_count = |server: &Server| server.command::<u64>(&["DBSIZE"]);
     assert_eq!(servers.iter().map(key_count).sum::<u64>(), 0);
 }

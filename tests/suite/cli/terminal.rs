@@ -4,13 +4,13 @@
 
 use std::{fs::File, io::Write};
 
-use redlock_tests::harness::server::{Server, everywhere};
+use redlock_tests::harness::server::Server;
 use rustix::{
     process::Signal,
     pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
 };
 
-use crate::cli::process::{CommandLine, Process, is_extended, send_signal, soon, state_of};
+use crate::cli::process::{CommandLine, Process, is_extended, is_released, send_signal, soon, state_of};
 
 /// A pseudo-terminal with `redlock run` in the foreground and its command in a background process group.
 struct Terminal {
@@ -36,10 +36,6 @@ impl Terminal {
     }
 }
 
-fn is_released(servers: &[Server]) -> bool {
-    everywhere(servers, "x", None)
-}
-
 #[test]
 fn ctrl_c_and_ctrl_backslash_end_a_command_suspended_on_terminal_input() {
     let servers = Server::start_some(3);
@@ -51,7 +47,7 @@ fn ctrl_c_and_ctrl_backslash_end_a_command_suspended_on_terminal_input() {
         terminal.keyboard.write_all(key).unwrap();
         let ended = terminal.process.wait();
         assert_eq!(ended.code, code, "{signal:?}: {}", ended.err);
-        assert!(is_released(&servers));
+        assert!(is_released(&servers, "x"));
     }
 }
 
@@ -64,7 +60,7 @@ fn command_suspended_on_terminal_input_is_stopped_after_one_ttl() {
     let ended = terminal.process.wait();
     assert_eq!(ended.code, 149, "{}", ended.err);
     assert!(ended.err.contains("waited for the terminal for a whole TTL"), "{}", ended.err);
-    assert!(is_released(&servers));
+    assert!(is_released(&servers, "x"));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::Signal;
 
 use crate::cli::process::{
-    CommandLine, Process, helper_of, in_parallel, is_running, send_signal, soon, state_of,
+    CommandLine, Process, helper_of, in_parallel, is_released, is_running, send_signal, soon, state_of,
 };
 
 /// A lock token that stands for another client.
@@ -20,10 +20,6 @@ const OTHER_TOKEN: &str = "ffffffffffffffffffffffffffffffff";
 /// If `redlock` mistook a zombie for a running process, stopping the command would take the whole
 /// `--kill-after`, which is longer than the tests wait.
 const RUN_ARGUMENTS: &str = "run --ttl 3m --kill-after 1m x";
-
-fn is_released(servers: &[Server]) -> bool {
-    everywhere(servers, "x", None)
-}
 
 fn watchdog_of(process: &Process) -> Option<String> {
     helper_of(process, "watchdog")
@@ -91,7 +87,7 @@ while :; do sleep 0.1; done
 "#;
     let ended = CommandLine::new(&servers, RUN_ARGUMENTS).wrapped_in(wrapper).script(script).finish();
     assert_eq!(ended.code, 3, "this test requires root and unshare from util-linux: {}", ended.err);
-    assert!(is_released(&servers));
+    assert!(is_released(&servers, "x"));
 }
 
 #[test]
@@ -110,7 +106,7 @@ fn unreaped_zombies_do_not_delay_stopping_in_own_pid_namespace() {
         "this test requires root and unshare from util-linux: {}",
         process.err()
     );
-    assert!(is_released(&servers));
+    assert!(is_released(&servers, "x"));
 }
 
 #[test]
@@ -173,7 +169,7 @@ fn suspended_watchdog_does_not_block_redlock_from_exiting() {
     assert!(ended, "redlock is stuck waiting for its suspended watchdog");
     assert_eq!(process.wait().code, 6);
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
-    assert!(is_released(&servers) && !is_running(&watchdog));
+    assert!(is_released(&servers, "x") && !is_running(&watchdog));
 }
 
 /// The watchdog can stall between its SIGTERM and its SIGKILL if the machine is suspended or overloaded. It
@@ -253,7 +249,7 @@ fn redlock_resumed_after_a_suspension_kills_processes_that_the_watchdog_left_run
     process.signal(Signal::STOP);
     assert!(soon(|| !is_running(&command)), "{}", process.err());
     send_signal(&watchdog, Signal::KILL);
-    assert!(soon(|| is_released(&servers)));
+    assert!(soon(|| everywhere(&servers, "x", None)));
     process.signal(Signal::CONT);
     let ended = process.wait();
     let survived = is_running(&background);

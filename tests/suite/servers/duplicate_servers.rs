@@ -13,7 +13,7 @@ use redlock_tests::{
     harness::server::{ReservedPort, Server},
 };
 
-use crate::cli::process::CommandLine;
+use crate::cli::process::{CommandLine, is_removed_soon};
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
@@ -75,7 +75,7 @@ fn cli_run_command_fails_if_all_nodes_are_the_same_server() {
         .finish();
     assert_eq!(ended.code, 78, "{ended:?}");
     assert!(ended.err.contains("rejected: the same server as "), "{ended:?}");
-    assert_eq!(server.get("x"), None);
+    assert!(is_removed_soon(&server, "x"));
 }
 
 #[test]
