@@ -243,7 +243,7 @@ pub(crate) fn is_extended(server: &Server) -> bool {
 }
 
 /// Returns whether a `redlock` process that has exited released `key` on all `servers`. `redlock` waits for a
-/// majority of the servers, so their keys must be gone already. The other servers may follow later.
+/// majority of the servers, so the key must already be gone from a majority, and soon from the rest.
 pub(crate) fn is_released(servers: &[Server], key: &str) -> bool {
     let released = servers.iter().filter(|server| server.get(key).is_none()).count();
     released > servers.len() / 2 && servers.iter().all(|server| is_removed_soon(server, key))

@@ -169,7 +169,7 @@ fn suspended_watchdog_does_not_block_redlock_from_exiting() {
     assert!(ended, "redlock is stuck waiting for its suspended watchdog");
     assert_eq!(process.wait().code, 6);
     assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
-    assert!(is_released(&servers, "x") && !is_running(&watchdog));
+    assert!(!is_running(&watchdog) && is_released(&servers, "x"));
 }
 
 /// The watchdog can stall between its SIGTERM and its SIGKILL if the machine is suspended or overloaded. It
