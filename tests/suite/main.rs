@@ -120,6 +120,7 @@ mod servers {
 mod in_memory {
     mod assumptions;
     mod bounds;
+    mod burst_recipe;
     mod cache_recipe;
     mod cleanup;
     mod combinators;
