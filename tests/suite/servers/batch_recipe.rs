@@ -1,12 +1,13 @@
 //! Tests the sample in the section "Batches" of docs/options.md. It needs real servers, because whether a
 //! batch yields depends on how the client library delivers replies.
 
-use std::{cell::Cell, sync::Mutex, thread, time::Duration};
+use std::{cell::Cell, future::pending, sync::Mutex, thread, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redlock_core::{Error, Redlock, SmolRuntime};
 use redlock_tests::harness::{adapter::Adapter, server::Server};
 use rstest::rstest;
+use tokio::{sync::Barrier, time::timeout};
 
 use crate::{
     connections::requests::{SOON, TTL, manager_of},
@@ -92,6 +93,26 @@ async fn failed_release_of_an_item_does_not_fail_the_batch() {
     let result = redlock.using("batch", TTL, |_| run_batch(&redlock, names(1), work)).await;
 
     assert!(matches!(&result, Ok(Ok(skipped)) if skipped.is_empty()), "{result:?}");
+}
+
+#[tokio::test]
+async fn error_of_one_item_ends_the_batch_and_cancels_the_items_in_progress() {
+    let server = Server::start();
+    let redlock = manager_of([Adapter::RedisRs.open(&server.url())]);
+    // The empty name is invalid. Its call starts when the first item ends, and the other items never end.
+    let (names, began) = ([names(256), vec![String::new()]].concat(), &Barrier::new(256));
+    let work = |name: String| async move {
+        began.wait().await;
+        if name != "item:0000" {
+            pending().await
+        }
+    };
+
+    let result = timeout(SOON, run_batch(&redlock, names, work)).await.expect("the batch should end");
+
+    assert!(matches!(result, Err(Error::InvalidRequest(_))), "{result:?}");
+    redlock.idle().await;
+    assert_eq!(server.command::<usize>(&["DBSIZE"]), 0);
 }
 
 /// Runs a batch that outlasts its `max_hold`. The test counts items instead of measuring time, so a slow
