@@ -19,6 +19,7 @@ use rand::{SeedableRng, rngs::ChaCha8Rng, seq::SliceRandom};
 
 pub use self::client::Client;
 use self::{cluster::OperatedCluster, excuses::Failover, load::Load, sentinel::OperatedSentinels};
+use crate::harness::server::Server;
 
 mod client;
 mod cluster;
@@ -79,7 +80,7 @@ pub fn run(target: Target, length: Duration, seed: u64, folder: &Path) -> io::Re
     let load = Load::start(deployment.clients(), seed, folder)?;
     let (mut rng, end) = (ChaCha8Rng::seed_from_u64(seed), Instant::now() + length);
     let (mut report, mut failovers, mut pending) = (Report::default(), Vec::new(), Vec::new());
-    load.expect_recovery("the start", |_| true);
+    load.expect_recovery(&*deployment, "the start", |_| true);
     while !load.has_complaints() {
         if pending.is_empty() && (report.operations.is_empty() || Instant::now() < end) {
             pending.extend(deployment.operations());
@@ -87,7 +88,7 @@ pub fn run(target: Target, length: Duration, seed: u64, folder: &Path) -> io::Re
         }
         let Some(operation) = pending.pop() else { break };
         failovers.extend(deployment.operate(operation, &load, &mut rng));
-        load.expect_recovery(&operation.to_string(), |_| true);
+        load.expect_recovery(&*deployment, &operation.to_string(), |_| true);
         *report.operations.entry(operation).or_default() += 1;
     }
     let results = load.finish()?;
@@ -104,6 +105,9 @@ trait Deployment {
     fn clients(&self) -> Vec<Client>;
 
     fn operations(&self) -> &'static [Operation];
+
+    /// Returns the primary that stores the keys of `resource`.
+    fn primary_of(&self, resource: usize) -> &Server;
 
     /// Carries out `operation`, and waits until the deployment is healthy again. Returns the failover if the
     /// operation included a failover that can lose locks.

@@ -136,6 +136,10 @@ impl Deployment for OperatedCluster {
         &[Operation::Reshard, Operation::PlannedFailover, Operation::Crash]
     }
 
+    fn primary_of(&self, resource: usize) -> &Server {
+        self.primary(self.owners[resource])
+    }
+
     fn operate(&mut self, operation: Operation, _: &Load, rng: &mut ChaCha8Rng) -> Option<Failover> {
         self.wait_until_settled();
         let shard = self.owners[rng.random_range(0..RESOURCES)];

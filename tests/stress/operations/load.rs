@@ -5,6 +5,7 @@
 //! a new name must be free, and a name that stays held must never be granted.
 
 use std::{
+    collections::HashMap,
     io,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -19,9 +20,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{RESOURCES, client::Client, name_of};
+use super::{Deployment, RESOURCES, client::Client, name_of};
 use crate::{
-    harness::{ms, s},
+    harness::{ms, s, server::Server},
     stress::chaos::{Entry, Verdict, WorkerConfig, check, history, now, record, worker::Worker},
 };
 
@@ -88,22 +89,33 @@ impl Load {
 
     /// Waits until each client that `is_expected` selects has acquired a new lock on every resource. Records
     /// a complaint about each client that has not done so after `RECOVERY_LIMIT`.
-    pub(super) fn expect_recovery(&self, after: &str, is_expected: impl Fn(&Client) -> bool) {
+    pub(super) fn expect_recovery(
+        &self,
+        deployment: &dyn Deployment,
+        after: &str,
+        is_expected: impl Fn(&Client) -> bool,
+    ) {
         let (since, start) = (now(), Instant::now());
-        let stuck_clients = || -> Vec<String> {
+        let stuck_clients = || -> Vec<(usize, String)> {
             let state = self.shared.state();
             let clients = self.shared.clients.iter().zip(&state.progress);
             let complaint = |(client, progress): (&Client, &[Progress; RESOURCES])| {
-                let stuck = progress.iter().find(|progress| progress.succeeded < since)?;
-                Some(format!("{} did not recover after {after}: {}", client.name(), stuck.last_error))
+                let resource = progress.iter().position(|progress| progress.succeeded < since)?;
+                let error = &progress[resource].last_error;
+                Some((resource, format!("{} did not recover after {after}: {error}", client.name())))
             };
             clients.filter(|(client, _)| is_expected(client)).filter_map(complaint).collect()
         };
         while !stuck_clients().is_empty() && start.elapsed() < RECOVERY_LIMIT && !self.thread.is_finished() {
             thread::sleep(ms(20));
         }
-        let complaints = stuck_clients();
-        self.shared.state().results.complaints.extend(complaints);
+        // Write only once for each resource, because a write can take seconds to time out.
+        let mut writes = HashMap::new();
+        for (resource, complaint) in stuck_clients() {
+            let primary = deployment.primary_of(resource);
+            let write = writes.entry(resource).or_insert_with(|| describe_plain_write(primary, resource));
+            self.shared.state().results.complaints.push(format!("{complaint}; {write}"));
+        }
     }
 
     pub(super) fn has_complaints(&self) -> bool {
@@ -258,6 +270,18 @@ async fn manager(client: &Client) -> io::Result<Redlock> {
     let node = client.connect().await.map_err(io::Error::other)?;
     // The default timeout for these short TTLs is less than a busy machine needs for one burst of canaries.
     Redlock::builder(TokioRuntime::current()).node(node).node_timeout(s(2)).build().map_err(io::Error::other)
+}
+
+/// Writes a key in the slot of `resource` over a new connection to `primary`, and describes the result. If
+/// the write succeeds quickly, a client that does not recover is faulty or its thread is starved.
+fn describe_plain_write(primary: &Server, resource: usize) -> String {
+    let (key, start) = (format!("{{{}}}:plain", name_of(resource)), Instant::now());
+    let outcome = match primary.try_command::<()>(&["SET", &key, ""]) {
+        Ok(()) => format!("wrote {key} in {:.1?}", start.elapsed()),
+        Err(error) if error.is_timeout() => format!("could not write {key} within {:.1?}", start.elapsed()),
+        Err(error) => format!("could not write {key}: {error}"),
+    };
+    format!("a new plain connection to the primary {} {outcome}", primary.address())
 }
 
 fn held_name(resource: usize) -> String {

@@ -59,7 +59,8 @@ impl OperatedSentinels {
     /// Sentinel. The application's own fred client is exempt, because the library does not reconnect it.
     fn expect_reconnection(&self, operation: Operation, load: &Load) {
         self.servers[0].command::<()>(&["CLIENT", "KILL", "TYPE", "normal"]);
-        load.expect_recovery(&operation.to_string(), |client| !matches!(client, Client::FredOver { .. }));
+        let is_expected = |client: &Client| !matches!(client, Client::FredOver { .. });
+        load.expect_recovery(self, &operation.to_string(), is_expected);
     }
 }
 
@@ -75,6 +76,10 @@ impl Deployment for OperatedSentinels {
 
     fn operations(&self) -> &'static [Operation] {
         &[Operation::PlannedFailover, Operation::Crash, Operation::StopSentinel, Operation::FreezeSentinel]
+    }
+
+    fn primary_of(&self, _: usize) -> &Server {
+        &self.servers[0]
     }
 
     fn operate(&mut self, operation: Operation, load: &Load, _: &mut ChaCha8Rng) -> Option<Failover> {
