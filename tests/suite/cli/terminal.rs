@@ -1,7 +1,7 @@
 //! Tests `redlock run` on a terminal. The command runs in a background process group, so the system suspends
 //! it if it reads from the terminal. Such a command must still respond to Ctrl-C, and must not hold the lock
-//! forever. After `stty tostop`, writing also suspends a background process, but `redlock` must never be
-//! suspended by its own messages. The tests give `redlock` a pseudo-terminal as its controlling terminal.
+//! forever. After `stty tostop`, writing also suspends a background process, but `redlock` must be able to
+//! write its messages. The tests give `redlock` a pseudo-terminal as its controlling terminal.
 
 use std::{
     fs::File,
@@ -150,7 +150,7 @@ fn missing_program_is_reported_with_tostop() {
 #[test]
 fn command_that_writes_with_tostop_is_suspended_and_reported() {
     let servers = Server::start_some(3);
-    // `cat` complains on standard error. A shell would not do, because it may clear its own signal mask.
+    // `cat` writes an error to the terminal. A shell is unsuitable, because it may clear its signal mask.
     let line = CommandLine::new(&servers, "run --verbose --ttl 4s --kill-after 100ms x -- cat missing");
     let mut terminal = Terminal::start_with_tostop(line);
     terminal.wait_until_displayed("the command is suspended because it tried to use the terminal");
