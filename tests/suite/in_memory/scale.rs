@@ -1,13 +1,15 @@
 //! Tests one lock manager with thousands of locks, at several distances and with a faulty minority.
 //!
-//! `kept` tests locks that are kept alive, and `batches` tests calls that one task awaits together. This file
-//! contains the setup and the checks that they share.
+//! `kept` tests locks that are kept alive, `batches` tests calls that one task awaits together, and `bursts`
+//! tests requests that queue up. This file contains the setup and the checks that they share.
 
 use std::time::Duration;
 
 use redlock_tests::harness::{Harness, ms};
 
 mod batches;
+mod bursts;
+mod fixed_rate;
 mod kept;
 
 const TTL: Duration = Duration::from_secs(10);
