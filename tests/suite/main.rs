@@ -149,6 +149,7 @@ mod in_memory {
     pub(crate) mod odd_nodes;
     mod outages;
     mod overload;
+    mod own_keys;
     mod panics;
     mod pool_recipe;
     pub(crate) mod queue;

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use futures_util::future::join_all;
 use redlock_core::{BackendErrorKind, Error, Lock, LockRequest, Redlock, RedlockBuilder, UnlockOutcome};
-use redlock_tests::harness::{Harness, ms, s, sim_runtime::poll_once};
+use redlock_tests::harness::{Harness, ms, outcome_codes, s, sim_runtime::poll_once};
 use rstest::rstest;
 
 use super::{TTL, fixed_rate::FixedRate, names};
@@ -307,5 +307,21 @@ fn reply_that_is_read_late_does_not_bring_a_drained_queue_back() {
         harness.sleep(700).await;
         oldest.await.unwrap().forget();
         assert_eq!(client.timeout_of("acquire", client.redlock.lock("x", TTL)).await, 500);
+    });
+}
+
+/// The grants arrive within the lengthened timeout, but after `max_hold` has ended.
+#[rstest]
+#[case::plain(|redlock: &Redlock| redlock.lock("x", TTL))]
+#[case::any(|redlock: &Redlock| redlock.lock_any(["x"], TTL))]
+fn grant_that_expired_in_the_queue_is_not_blamed_on_late_polling(
+    #[case] request: fn(&Redlock) -> LockRequest,
+) {
+    Harness::new(3).test(async |harness| {
+        let client = Client::connected(harness).await;
+        client.send("other", 1_000).await;
+        let error = request(&client.redlock).max_hold(ms(700)).retry_count(0).await.unwrap_err();
+        assert!(matches!(error, Error::NoQuorum(_)) && outcome_codes(&error).contains('l'), "{error}");
+        assert!(!error.to_string().contains("polled too late"), "{error}");
     });
 }
