@@ -8,7 +8,7 @@
     reason = "test helpers report failures by panicking"
 )]
 
-use std::iter;
+use std::{iter, sync::LazyLock};
 
 use redis::RedisResult;
 
@@ -160,8 +160,19 @@ impl Cluster {
 fn start_server(bus: &ReservedPort, options: &[&str]) -> Server {
     let bus = bus.number().to_string();
     let mut all = vec!["--cluster-enabled", "yes", "--cluster-port", &bus, "--cluster-node-timeout", "1000"];
+    if *BUS_NEEDS_TLS {
+        // The bus is safe without TLS here, because the server listens only on the loopback interface.
+        all.extend(["--cluster-bus-port-protected-mode", "no"]);
+    }
     all.extend(options);
     Server::start_with(&all)
 }
+
+/// Whether the server program refuses to start a Cluster node whose bus lacks TLS, as Redis 8.12 does by
+/// default. A plain server is asked, because a server that does not know the option rejects it.
+static BUS_NEEDS_TLS: LazyLock<bool> = LazyLock::new(|| {
+    let setting: Vec<String> = Server::start().command(&["CONFIG", "GET", "cluster-bus-port-protected-mode"]);
+    setting.last().is_some_and(|value| value == "yes")
+});
 
 const SLOTS: usize = 16_384;
