@@ -3,10 +3,13 @@
 //! `using` runs a closure under a lock, and must cancel the closure if the lock is lost. The tests also check
 //! how often a lock is extended, which faults it survives, and when it is released.
 
-use std::{cell::Cell, future::pending, time::Duration};
+use std::{cell::Cell, future::pending, pin::pin, time::Duration};
 
-use redlock_core::{BackendErrorKind, Error, Lease, Runtime, UnlockOutcome};
+use redlock_core::{BackendErrorKind, Error, Lease, LockRequest, Runtime, UnlockOutcome};
 use redlock_tests::harness::{Harness, ms, s};
+use rstest::rstest;
+
+use crate::in_memory::queue::task;
 
 /// Runs `using` while another client overwrites the lock's keys after 100 ms. Returns the result of `using`
 /// and how long it took.
@@ -220,6 +223,42 @@ fn cancelling_the_using_method_drops_its_closure_and_releases_the_lock() {
         harness.sleep(10).await;
         harness.assert_free("x");
         harness.assert_idle();
+    });
+}
+
+/// Unlike a call that is still acquiring its lock, a `using` whose closure has started is not abandoned.
+#[rstest]
+#[case::kept(|request| request, false)]
+#[case::with_max_hold(|request: LockRequest| request.max_hold(s(3)), true)]
+fn unpolled_using_method_extends_its_lock_until_max_hold(
+    #[case] configure: fn(LockRequest) -> LockRequest,
+    #[case] becomes_free: bool,
+) {
+    Harness::new(3).test(async |harness| {
+        let has_started = Cell::new(false);
+        let using = configure(harness.redlock().lock("x", s(1))).using(|_| async {
+            has_started.set(true);
+            pending::<()>().await;
+        });
+        let mut using = pin!(using.into_future());
+        assert!(harness.cancel_after(ms(10), &mut using).await.is_none() && has_started.get());
+        let other = harness.redlock();
+        harness.sleep(2_500).await;
+        assert!(matches!(other.try_lock("x", s(1)).await, Err(Error::Contended(_))));
+        harness.sleep(3_500).await;
+        assert_eq!(other.try_lock("x", s(1)).await.is_ok(), becomes_free);
+    });
+}
+
+#[test]
+fn spawned_using_method_releases_its_lock_without_being_awaited() {
+    Harness::new(3).test(async |harness| {
+        let work = harness.runtime.sleep(s(3));
+        let _unpolled = task(harness, harness.redlock().lock("x", s(1)).using(|_| work).into_future());
+        harness.sleep(2_999).await;
+        assert!(harness.values("x").iter().all(Option::is_some));
+        harness.sleep(2).await;
+        harness.assert_free("x");
     });
 }
 
