@@ -169,7 +169,7 @@ fn start_server(bus: &ReservedPort, options: &[&str]) -> Server {
 }
 
 /// Whether the server program refuses to start a Cluster node whose bus lacks TLS, as Redis 8.12 does by
-/// default. A plain server is asked, because a server that does not know the option rejects it.
+/// default. The setting is read from a plain server, because older versions do not start if given the option.
 static BUS_NEEDS_TLS: LazyLock<bool> = LazyLock::new(|| {
     let setting: Vec<String> = Server::start().command(&["CONFIG", "GET", "cluster-bus-port-protected-mode"]);
     setting.last().is_some_and(|value| value == "yes")

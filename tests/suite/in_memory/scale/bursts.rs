@@ -44,7 +44,8 @@ impl<'a> Client<'a> {
         lock
     }
 
-    /// Sends `count` requests to each node. Their calls time out after 2 s, and do not retry.
+    /// Sends `count` requests to each node. Their calls do not retry, and have a node timeout of 2 s by
+    /// default.
     async fn send(&self, prefix: &str, count: usize) {
         for name in names(prefix, count) {
             let call = queued(self.redlock.try_lock(name, s(60))).await;
