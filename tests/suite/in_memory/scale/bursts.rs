@@ -3,7 +3,9 @@
 use std::pin::pin;
 
 use futures_util::future::join_all;
-use redlock_core::{BackendErrorKind, Error, Lock, LockRequest, Redlock, RedlockBuilder, UnlockOutcome};
+use redlock_core::{
+    BackendErrorKind, Error, Lock, LockRequest, Redlock, RedlockBuilder, Runtime as _, UnlockOutcome,
+};
 use redlock_tests::harness::{Harness, ms, outcome_codes, s, sim_runtime::poll_once};
 use rstest::rstest;
 
@@ -119,6 +121,7 @@ enum Request {
     Unlock,
     UnlockWithinMinHold,
     ReleaseLeftover,
+    ReleaseAfterTransfer,
     Takeover,
 }
 
@@ -132,6 +135,7 @@ enum Request {
 #[case(Request::Unlock, 500)]
 #[case(Request::UnlockWithinMinHold, 1_010)]
 #[case(Request::ReleaseLeftover, 500)]
+#[case(Request::ReleaseAfterTransfer, 500)]
 #[case(Request::Takeover, 500)]
 fn timeout_grows_only_beyond_256_queued_requests(
     #[case] request: Request,
@@ -147,8 +151,9 @@ fn timeout_grows_only_beyond_256_queued_requests(
                 client.timeout_of("acquire", redlock.lock("x", TTL)).await
             }
             Request::LockAny => {
+                let _held = client.acquire("y").await;
                 fill_queue.await;
-                client.timeout_of("acquire", redlock.lock_any(["x"], TTL)).await
+                client.timeout_of("acquire", redlock.lock_any(["x", "y"], TTL)).await
             }
             Request::LockWithMinHold => {
                 fill_queue.await;
@@ -178,6 +183,14 @@ fn timeout_grows_only_beyond_256_queued_requests(
                 harness.sleep(1).await;
                 fill_queue.await;
                 client.timeout_of("release", redlock.lock("x", TTL)).await
+            }
+            Request::ReleaseAfterTransfer => {
+                harness.nodes[0].lose_next_replies(1);
+                let lock = client.acquire("x").await;
+                fill_queue.await;
+                let _parts = lock.into_parts();
+                harness.runtime.sleep(ms(1) / 2).await;
+                client.latest_timeout("release")
             }
             Request::Takeover => {
                 let parts = client.acquire("x").await.into_parts();
@@ -211,6 +224,7 @@ fn background_extension_gets_more_time_only_beyond_256_queued_requests(
 
 /// A manager that has not connected yet allows four node timeouts, which a queue does not multiply again.
 #[rstest]
+#[case(2, 400)]
 #[case(10, 2_000)]
 #[case(60, 8_000)]
 fn queue_does_not_change_the_timeout_of_a_cold_manager(
@@ -222,6 +236,17 @@ fn queue_does_not_change_the_timeout_of_a_cold_manager(
         let client = Client::cold(harness, |builder| builder);
         client.send("other", queue_length).await;
         assert_eq!(client.timeout_of("acquire", client.redlock.lock("x", s(ttl))).await, expected);
+    });
+}
+
+/// The call is dropped while its attempt is the 256th request in the queue.
+#[rstest]
+fn release_of_a_cold_manager_keeps_the_node_timeout(#[values(500, 3_000)] node_timeout: u64) {
+    Harness::new(3).test(async |harness| {
+        let client = Client::cold(harness, |builder| builder.node_timeout(ms(node_timeout)));
+        client.send("other", 255).await;
+        drop(queued(client.redlock.lock("x", TTL)).await);
+        assert_eq!(client.latest_timeout("release"), node_timeout.into());
     });
 }
 
@@ -314,7 +339,7 @@ fn reply_that_is_read_late_does_not_bring_a_drained_queue_back() {
 /// The grants arrive within the lengthened timeout, but after `max_hold` has ended.
 #[rstest]
 #[case::plain(|redlock: &Redlock| redlock.lock("x", TTL))]
-#[case::any(|redlock: &Redlock| redlock.lock_any(["x"], TTL))]
+#[case::any(|redlock: &Redlock| redlock.lock_any(["x", "y"], TTL))]
 fn grant_that_expired_in_the_queue_is_not_blamed_on_late_polling(
     #[case] request: fn(&Redlock) -> LockRequest,
 ) {
