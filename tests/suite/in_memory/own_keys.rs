@@ -149,7 +149,7 @@ fn keys_of_different_attempts_are_not_taken_for_a_holder() {
 
 /// The node cannot report which names are free, so the search tries both names in a random order.
 #[rstest]
-fn search_continues_after_a_name_that_has_its_own_key(#[values(1, 2, 3, 4, 5, 6)] seed: u64) {
+fn search_skips_a_name_blocked_by_the_calls_own_key(#[values(1, 2, 3, 4, 5, 6)] seed: u64) {
     Harness::seeded(seed, 1).test(async |harness| {
         let redlock = with_faulty_nodes(harness, &[0], 60_000).await;
         let lock = redlock.lock_any(["x", "y"], s(10)).retry_count(1).await.unwrap();
@@ -157,7 +157,7 @@ fn search_continues_after_a_name_that_has_its_own_key(#[values(1, 2, 3, 4, 5, 6)
     });
 }
 
-/// The retry delay doubles as it does behind a holder. A delay of 200 ms would give about 50 attempts.
+/// The retry delay doubles as it does behind a holder. A fixed delay would give about 50 attempts.
 #[test]
 fn endless_call_backs_off_until_its_own_keys_expire() {
     Harness::new(3).test(async |harness| {
