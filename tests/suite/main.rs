@@ -80,6 +80,7 @@ mod servers {
     mod batches;
     mod cluster;
     mod cluster_errors;
+    mod cluster_lanes;
     mod conformance;
     mod conversion;
     mod duplicate_servers;
