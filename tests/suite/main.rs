@@ -192,4 +192,5 @@ mod telemetry {
     #[cfg(target_os = "linux")]
     mod scrapes;
     mod versions;
+    mod vote_counts;
 }
