@@ -140,6 +140,7 @@ mod in_memory {
     mod key_prefix;
     mod leader_recipe;
     mod lease_end;
+    mod leftover_keys;
     mod limits;
     mod lock_any;
     mod locking;

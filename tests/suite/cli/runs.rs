@@ -4,7 +4,10 @@
 
 use std::{fs, time::Duration};
 
-use redlock_tests::harness::server::{ReservedPort, Server, everywhere};
+use redlock_tests::harness::{
+    proxy::{AfterDrop, Proxy},
+    server::{ReservedPort, Server, everywhere},
+};
 use rustix::process::Signal;
 
 use crate::cli::process::{
@@ -176,6 +179,33 @@ fn no_wait_option_tolerates_briefly_unresponsive_servers() {
     let process = CommandLine::new(&servers, "run --verbose --no-wait x").script("echo ran").start();
     assert!(soon(|| process.err().matches("no answer within").count() >= 2), "{}", process.err());
     servers.iter().for_each(Server::resume);
+    let ended = process.finish();
+    assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
+}
+
+/// The server executes an attempt whose reply is lost. The user may not delete keys at first, so that
+/// attempt's key refuses the next attempts. Exit code 75 would tell cron that another machine runs the job.
+#[test]
+fn no_wait_option_runs_the_job_after_a_lost_reply() {
+    let server = Server::start();
+    server.command::<()>(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-del"]);
+    if let Some(command) = server.native_release_command() {
+        server.command::<()>(&["ACL", "SETUSER", "app", &format!("-{command}")]);
+    }
+    let proxy = Proxy::to(&server);
+    proxy.drop_replies("nightly", usize::MAX, AfterDrop::Cut);
+    let line =
+        format!("run --verbose --no-wait --node redis://app:secret@127.0.0.1:{} nightly", proxy.port());
+    let process = CommandLine::without_nodes(&line).script("echo ran").start();
+    assert!(
+        soon(|| server.get("nightly").is_some() && process.err().contains("release: ")),
+        "{}",
+        process.err()
+    );
+    proxy.drop_replies("nightly", 0, AfterDrop::Cut);
+    assert!(soon(|| process.err().contains("acquire: refused")), "{}", process.err());
+    server.command::<()>(&["ACL", "SETUSER", "app", "+@all"]);
+    server.command::<()>(&["DEL", "nightly"]);
     let ended = process.finish();
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
 }

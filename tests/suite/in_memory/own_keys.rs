@@ -40,7 +40,7 @@ impl LockBackend for LosesReleases {
 
 /// Returns a lock manager that has connected. For the next `millis` milliseconds, the nodes at the positions
 /// in `faulty` receive none of its releases. Those nodes also execute its next request without replying.
-async fn with_faulty_nodes(harness: &Harness, faulty: &[usize], millis: u64) -> Redlock {
+pub(super) async fn with_faulty_nodes(harness: &Harness, faulty: &[usize], millis: u64) -> Redlock {
     let wrap = |(position, node): (usize, &MemoryBackend)| {
         let until = harness.now() + ms(if faulty.contains(&position) { millis } else { 0 });
         LosesReleases { node: node.clone(), runtime: harness.runtime.clone(), until }
