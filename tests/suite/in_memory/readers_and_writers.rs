@@ -134,6 +134,26 @@ fn spawn_readers(
 /// How long each reader of `spawn_readers` holds its lock at a time.
 const READ_DURATION: Duration = Duration::from_millis(300);
 
+/// Checks the advice in `docs/sharing.md` for a lock that always has readers.
+#[test]
+fn writer_among_steady_readers_succeeds_only_if_it_waits() {
+    for down in 0..2 {
+        Harness::new(3).test(async |harness| {
+            add_latency(harness);
+            harness.nodes[..down].iter().for_each(|node| node.shut_down());
+            let (redlock, done) = (harness.redlock(), Arc::new(Mutex::new(false)));
+            let readers = spawn_readers(harness, "index", &done);
+            harness.sleep(1_000).await;
+            let write = || redlock.lock("index", s(10)).acquire_timeout(2 * READ_DURATION);
+            assert!(matches!(redlock.try_lock("index", s(10)).await, Err(Error::Contended(_))));
+            assert!(matches!(write().retry_count(0).await, Err(Error::Contended(_))));
+            write().await.unwrap().unlock().await.unwrap();
+            *done.lock().unwrap() = true;
+            join_all(readers).await;
+        });
+    }
+}
+
 #[test]
 fn writer_waiting_for_two_resources_does_not_block_readers_while_one_is_held_exclusively() {
     Harness::new(3).test(async |harness| {
