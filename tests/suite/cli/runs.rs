@@ -183,8 +183,8 @@ fn no_wait_option_tolerates_briefly_unresponsive_servers() {
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);
 }
 
-/// The server executes an attempt whose reply is lost. The user may not delete keys at first, so that
-/// attempt's key refuses the next attempts. Exit code 75 would tell cron that another machine runs the job.
+/// The server executes an attempt whose reply is lost. An ACL forbids deletion at first, so the leftover key
+/// blocks the next attempts. Exit code 75 would tell cron that another machine runs the job.
 #[test]
 fn no_wait_option_runs_the_job_after_a_lost_reply() {
     let server = Server::start();

@@ -84,8 +84,8 @@ fn real_holder_is_reported_after_an_outage(
     }
 }
 
-/// The other calls make more attempts than the lock manager can remember. Either the nodes fail them without
-/// writing a key, or they lose to a holder after one node has granted them.
+/// The other calls make more attempts than the lock manager can remember. Each attempt either fails without
+/// writing a key, or is granted by one node and loses to a holder.
 #[rstest]
 fn attempts_that_leave_no_key_do_not_displace_a_leftover_token(#[values(false, true)] is_held: bool) {
     Harness::new(3).test(async |harness| {

@@ -39,7 +39,7 @@ async fn names_with_one_hash_tag_are_in_flight_together() {
     assert!(eventually(SOON, || in_flight() == 64).await, "{} requests are in flight", in_flight());
 }
 
-/// Each release shares only the second name of its acquire, and waits behind a cancelled request.
+/// Each acquire covers two names. Its release covers only the second, and waits behind a cancelled request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_share_a_name_stay_in_order() {
     let cluster = Cluster::start_stable(1);
