@@ -84,6 +84,22 @@ fn real_holder_is_reported_after_an_outage(
     }
 }
 
+/// Node 1 has the key of an earlier call. The holder's keys are on node 2, and on node 0, which is down.
+#[rstest]
+fn real_holder_is_reported_beside_a_leftover_key(
+    #[values(Calls::OneWaiting, Calls::Queued, Calls::SingleAttempts)] calls: Calls,
+) {
+    Harness::new(3).test(async |harness| {
+        let redlock = with_faulty_nodes(harness, &[1], 60_000).await;
+        harness.nodes[2].set("x", "holder", s(60));
+        harness.nodes[0].shut_down();
+        assert!(matches!(redlock.try_lock("x", s(60)).await, Err(Error::NoQuorum(_))));
+        for error in calls.errors(harness, &redlock, s(5)).await {
+            assert!(matches!(error, Error::Contended(_)) && outcome_codes(&error) == "xrr", "{error}");
+        }
+    });
+}
+
 /// The other calls make more attempts than the lock manager can remember. Each attempt either fails without
 /// writing a key, or is granted by one node and loses to a holder.
 #[rstest]
