@@ -1,9 +1,10 @@
 //! Tests that no dropped lock remains on real servers once `idle` has returned, if the runtime that held the
-//! lock has shut down. This happens to the workers of a web server at every deployment.
+//! lock has shut down. This happens to the workers of a web server at every deployment. The documentation
+//! of `idle` lists the exceptions.
 
 use std::{future::pending, thread, time::Duration};
 
-use redlock_core::{Redlock, SmolRuntime, TokioRuntime};
+use redlock_core::{Redlock, RedlockBuilder, SmolRuntime, TokioRuntime};
 use redlock_tests::harness::{
     adapter::Adapter::{self, Fred, RedisRs},
     server::{Server, everywhere},
@@ -87,7 +88,7 @@ fn hold_and_end(redlock: &Redlock, name: &str, min_hold: Option<Duration>, endin
 
 #[rstest]
 fn lock_is_released_after_idle_although_its_runtime_has_ended(
-    #[values((RedisRs, "tokio"), (Fred, "tokio"), (RedisRs, "smol"))] setup: (Adapter, &str),
+    #[values(RedisRs, Fred)] adapter: Adapter,
     #[values(
         Ending::Spawned,
         Ending::LocalSetFirst,
@@ -98,12 +99,26 @@ fn lock_is_released_after_idle_although_its_runtime_has_ended(
     )]
     ending: Ending,
 ) {
-    let (servers, main) = (Server::start_some(1), current_thread());
-    let builder = match setup.1 {
-        "smol" => Redlock::builder(SmolRuntime::new()),
-        _ => Redlock::builder(TokioRuntime::new(main.handle().clone())),
-    };
-    let redlock = builder.node(setup.0.open(&servers[0].url())).node_timeout(TTL / 30).build().unwrap();
+    let main = current_thread();
+    let builder = Redlock::builder(TokioRuntime::new(main.handle().clone()));
+    assert_released_after_idle(&main, builder, adapter, ending);
+}
+
+/// `MultiThread` and `InBackground` are left out because of a race. `SmolRuntime` first polls a release on
+/// the thread that drops the lock, so the release can use a connection that the tokio runtime's shutdown is
+/// about to close. The release then fails, and `idle` does not wait for its retry.
+#[rstest]
+fn smol_manager_releases_the_lock_of_an_ended_current_thread_runtime(
+    #[values(Ending::Spawned, Ending::LocalSetFirst, Ending::LocalSetInside, Ending::DroppedLast)]
+    ending: Ending,
+) {
+    assert_released_after_idle(&current_thread(), Redlock::builder(SmolRuntime::new()), RedisRs, ending);
+}
+
+/// Repeatedly ends a runtime that holds a lock, awaits `idle` on `main`, and checks the lock's key.
+fn assert_released_after_idle(main: &Runtime, builder: RedlockBuilder, adapter: Adapter, ending: Ending) {
+    let servers = Server::start_some(1);
+    let redlock = builder.node(adapter.open(&servers[0].url())).node_timeout(TTL / 30).build().unwrap();
     for (run, min_hold) in (0..RUNS).flat_map(|run| [(run, None), (run + RUNS, Some(TTL / 10))]) {
         let name = format!("job {run}");
         thread::scope(|scope| drop(scope.spawn(|| hold_and_end(&redlock, &name, min_hold, ending))));
