@@ -162,6 +162,7 @@ mod in_memory {
     mod scale;
     mod sharing;
     mod slow_replies;
+    mod spawned_using;
     mod split_votes;
     mod turns;
     mod using;
