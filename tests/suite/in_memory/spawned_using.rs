@@ -37,8 +37,8 @@ fn using_outlives_its_cancelled_caller_only_if_spawned(
     });
 }
 
-/// Books the seat for `client` if the seat is free. The commit outlasts the TTL, so the lock must still be
-/// extended after the caller has left.
+/// Books the seat for `client` if the seat is free. The commit outlasts the TTL, so `using` must keep
+/// extending the lock after the handler is cancelled.
 async fn book(redlock: Redlock, database: Database, client: &'static str) {
     let call = redlock.using("seat", s(2), |_| async move {
         if database.bookings.lock().unwrap().is_empty() {

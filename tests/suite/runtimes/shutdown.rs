@@ -1,6 +1,6 @@
 //! Tests that no dropped lock remains on real servers once `idle` has returned, if the runtime that held the
 //! lock has shut down. This happens to the workers of a web server at every deployment. The documentation
-//! of `idle` lists the exceptions.
+//! of `idle` lists the cases in which keys can remain.
 
 use std::{future::pending, thread, time::Duration};
 
@@ -104,9 +104,9 @@ fn lock_is_released_after_idle_although_its_runtime_has_ended(
     assert_released_after_idle(&main, builder, adapter, ending);
 }
 
-/// `MultiThread` and `InBackground` are left out because of a race. `SmolRuntime` first polls a release on
-/// the thread that drops the lock, so the release can use a connection that the tokio runtime's shutdown is
-/// about to close. The release then fails, and `idle` does not wait for its retry.
+/// `MultiThread` and `InBackground` are left out because of a race. With `SmolRuntime`, a release's first
+/// poll happens on the thread that drops the lock, so the release can use a connection that the tokio
+/// runtime's shutdown is about to close. The release then fails, and `idle` does not wait for its retry.
 #[rstest]
 fn smol_manager_releases_the_lock_of_an_ended_current_thread_runtime(
     #[values(Ending::Spawned, Ending::LocalSetFirst, Ending::LocalSetInside, Ending::DroppedLast)]
@@ -115,7 +115,7 @@ fn smol_manager_releases_the_lock_of_an_ended_current_thread_runtime(
     assert_released_after_idle(&current_thread(), Redlock::builder(SmolRuntime::new()), RedisRs, ending);
 }
 
-/// Repeatedly ends a runtime that holds a lock, awaits `idle` on `main`, and checks the lock's key.
+/// Repeatedly ends a runtime that holds a lock, awaits `idle` on the runtime `main`, and checks the key.
 fn assert_released_after_idle(main: &Runtime, builder: RedlockBuilder, adapter: Adapter, ending: Ending) {
     let servers = Server::start_some(1);
     let redlock = builder.node(adapter.open(&servers[0].url())).node_timeout(TTL / 30).build().unwrap();
