@@ -317,6 +317,19 @@ fn library_advice_is_adapted_to_the_command() {
     assert!(ended.err.contains("use a different name") && !ended.err.contains("prefix"), "{ended:?}");
 }
 
+/// By default, redis-py's lock has no expiry. A client that renamed such a lock would run beside its holder.
+#[test]
+fn key_without_expiry_is_reported_as_a_lock_or_data() {
+    let servers = Server::start_some(1);
+    servers[0].command::<()>(&["SET", "x", "5f0c1d2e3a4b11f1a7c80242ac110002"]);
+    let meaning = "so it is another library's lock or other data";
+    let ended = status(&servers, "x");
+    assert!(ended.out.contains(&format!("held by 5f0c1d2e... without an expiry, {meaning}")), "{ended:?}");
+    let ended = CommandLine::new(&servers, "run --no-wait x").script("true").finish();
+    let hint = format!("key \"x\" has no expiry, {meaning}; if it is data, use a different name (");
+    assert!(ended.code == 75 && ended.err.contains(&hint), "{ended:?}");
+}
+
 #[test]
 fn names_and_notes_that_resemble_library_advice_are_printed_unchanged() {
     let (name, note) = ("a; use a different name or a key prefix", "b; set `max_ttl`, or not");

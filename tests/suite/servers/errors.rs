@@ -140,6 +140,8 @@ async fn error_says_which_key_has_no_expiry_if_it_blocks_a_majority_of_servers(
     servers[1].command::<()>(&["SET", "b", "x"]);
     let failed = lock_both().await;
     assert!(matches!(failed, Error::Contended(_)) && mentions(&failed, words), "{failed}");
+    let advice = "another library's lock or other data; if it is data, use a different name or a key prefix";
+    assert!(mentions(&failed, advice), "{failed}");
 }
 
 /// Returns whether `key` still holds the list that `make_list` wrote, without an expiry.
