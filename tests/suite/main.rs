@@ -191,6 +191,7 @@ mod telemetry {
     mod limits;
     mod metrics;
     mod no_expiry;
+    mod repeated_prefix;
     #[cfg(target_os = "linux")]
     mod scrapes;
     mod versions;
