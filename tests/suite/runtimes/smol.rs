@@ -158,6 +158,37 @@ fn cancelled_lock_call_leaves_no_key_behind() {
     assert!(soon(|| servers.iter().all(|server| server.command::<usize>(&["DBSIZE"]) == 0)));
 }
 
+/// With `TokioRuntime`, a cancelled call's release would use another connection, and could overtake the
+/// call's `SET`.
+#[test]
+fn cancelled_busy_tasks_leave_no_key_after_idle() {
+    let servers = Server::start_some(1);
+    let redlock = manager(&servers).build().unwrap();
+    for run in 0..100 {
+        let (job_finished, finished_jobs) = smol::channel::unbounded();
+        let tasks = ["a", "b", "c", "d", "e", "f", "g", "h"].map(|name| {
+            let (redlock, job_finished) = (redlock.clone(), job_finished.clone());
+            smol::spawn(async move {
+                loop {
+                    let result = redlock.using(name, TTL, |_| smol::future::yield_now()).await;
+                    job_finished.send(result).await.unwrap();
+                }
+            })
+        });
+        run_quickly("cancel", async {
+            // Vary the number of jobs, so that the tasks are cancelled at different stages of their calls.
+            for _ in 0..=run % 20 {
+                finished_jobs.recv().await.unwrap().unwrap();
+            }
+            for task in tasks {
+                task.cancel().await;
+            }
+            redlock.idle().await;
+        });
+        assert_eq!(servers[0].command::<Vec<String>>(&["KEYS", "*"]), [""; 0], "run {run}");
+    }
+}
+
 #[test]
 fn release_never_overtakes_its_acquire_while_connecting() {
     let (server, background) = (Server::start(), Background::default());
