@@ -322,11 +322,11 @@ fn library_advice_is_adapted_to_the_command() {
 fn key_without_expiry_is_reported_as_a_lock_or_data() {
     let servers = Server::start_some(1);
     servers[0].command::<()>(&["SET", "x", "5f0c1d2e3a4b11f1a7c80242ac110002"]);
-    let meaning = "so it is another library's lock or other data";
+    let meaning = "is another library's lock or other data";
     let ended = status(&servers, "x");
-    assert!(ended.out.contains(&format!("held by 5f0c1d2e... without an expiry, {meaning}")), "{ended:?}");
+    assert!(ended.out.contains(&format!("without an expiry, so the key {meaning}")), "{ended:?}");
     let ended = CommandLine::new(&servers, "run --no-wait x").script("true").finish();
-    let hint = format!("key \"x\" has no expiry, {meaning}; if it is data, use a different name (");
+    let hint = format!("key \"x\" has no expiry, so it {meaning}; if it is data, use a different name (");
     assert!(ended.code == 75 && ended.err.contains(&hint), "{ended:?}");
 }
 

@@ -158,8 +158,8 @@ fn cancelled_lock_call_leaves_no_key_behind() {
     assert!(soon(|| servers.iter().all(|server| server.command::<usize>(&["DBSIZE"]) == 0)));
 }
 
-/// With `TokioRuntime`, a cancelled call's release would use another connection, and could overtake the
-/// call's `SET`.
+/// If the manager used `TokioRuntime` instead of `SmolRuntime`, a cancelled call's release would use another
+/// connection, and could overtake the call's `SET`.
 #[test]
 fn cancelled_busy_tasks_leave_no_key_after_idle() {
     let servers = Server::start_some(1);

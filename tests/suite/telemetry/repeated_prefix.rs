@@ -8,7 +8,7 @@ use rstest::rstest;
 use crate::telemetry::capture::Capture;
 
 const WARNING: &str =
-    "name begins with the key prefix, which is added again; stop the lock's clients before you rename it";
+    "name begins with the key prefix, which is added again; if you rename the lock, stop its clients first";
 
 /// A call that turns a name into a key.
 #[derive(Clone, Copy, Debug)]
