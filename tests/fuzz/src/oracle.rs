@@ -50,9 +50,7 @@ impl Flaw {
             InvalidRequest::DuplicateResource { .. } => self == Self::Repeated,
             InvalidRequest::TtlTooLong { .. } => self == Self::TooLong,
             InvalidRequest::TtlTooShort { .. } => {
-                self == Self::TooShort
-                    || self == Self::Nothing
-                        && max_validity_ms(ttl.as_millis(), drift) <= rounding_tolerance_ms(ttl)
+                self == Self::TooShort || self == Self::Nothing && may_be_too_short(ttl, drift)
             }
             _ => false,
         };
@@ -64,6 +62,11 @@ impl Flaw {
 pub(crate) fn max_validity_ms(millis: u128, drift: f64) -> f64 {
     let millis = millis as f64;
     millis - millis * drift - 2.0
+}
+
+/// Returns whether `ttl` leaves no validity, or so little that the core may round it down to zero.
+pub(crate) fn may_be_too_short(ttl: Duration, drift: f64) -> bool {
+    max_validity_ms(ttl.as_millis(), drift) <= rounding_tolerance_ms(ttl)
 }
 
 /// Returns how far the core's validity may differ from `max_validity_ms`. The tolerance covers the core's

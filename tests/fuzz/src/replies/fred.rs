@@ -151,6 +151,8 @@ fn key(value: &Value) -> Option<Key> {
     let Value::Array(pair) = value else { return None };
     match &pair[..] {
         [Value::Null, Value::Integer(ttl)] => Some(Key { value: None, ttl: *ttl }),
+        // `QUEUED` is a status reply and not a key's value, although fred's `as_bytes` accepts it.
+        [Value::Queued, _] => None,
         [value, Value::Integer(ttl)] => Some(Key { value: Some(value.as_bytes()?.to_vec()), ttl: *ttl }),
         _ => None,
     }
