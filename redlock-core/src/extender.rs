@@ -46,6 +46,10 @@ pub(crate) enum ReplyWait {
     UntilTimeout,
     /// The extension also waits during the retry delay that follows its timeout. The retry is not postponed,
     /// because a backend replaces a silent connection only when it has a request to send.
+    ///
+    /// The exception is a TTL below about 1.7 s, for which the minimum timeout for calls can outlast that
+    /// delay. The extension then waits for the minimum. Such a lock would expire anyway before a silent
+    /// connection is replaced.
     UntilRetry,
 }
 
@@ -56,7 +60,7 @@ pub(crate) struct NextExtension {
     pub(crate) due: Instant,
     /// The time at which the lock expires unless it is extended.
     pub(crate) deadline: Instant,
-    /// The node timeout for the lock's TTL, which is the same for all of its extensions.
+    /// The base timeout for the lock's TTL, which is the same for all of its extensions.
     pub(crate) timeout: Duration,
 }
 

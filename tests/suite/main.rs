@@ -161,6 +161,7 @@ mod in_memory {
     mod rolling_restart;
     mod scale;
     mod sharing;
+    mod short_ttl;
     mod slow_replies;
     mod spawned_using;
     mod split_votes;

@@ -26,7 +26,7 @@ use crate::{
 pub(crate) fn schedule_release(node: &Arc<Node>, claim: &Arc<Claim>) {
     let settings = &node.settings;
     let now = settings.now();
-    let due = now + settings.timeout(claim.ledger.ttl()).min(MAX_BACKOFF);
+    let due = now + settings.base_timeout(claim.ledger.ttl()).min(MAX_BACKOFF);
     let pending = PendingRelease::new(claim.clone(), node.position, now, due);
     let is_stored = claim.ledger.is_written(node.position);
     let add = |queue: &mut Queue| {
@@ -64,7 +64,7 @@ impl Reaper {
                 continue;
             }
             let batch = with_queue(node, |queue| queue.due_releases(batch_size, now));
-            let timeouts = batch.iter().map(|pending| settings.timeout(pending.claim.ledger.ttl()));
+            let timeouts = batch.iter().map(|pending| settings.base_timeout(pending.claim.ledger.ttl()));
             let timeout = timeouts.max().unwrap_or_default();
             with_queue(node, |queue| queue.check_in(self.id, now + timeout));
             let failures = join_all(batch.into_iter().map(|pending| self.retry(pending))).await;
@@ -103,7 +103,7 @@ impl Drop for Reaper {
 
 /// Sends one retry of the claim's release to `node`, and waits for the reply or the timeout.
 async fn retry_release(node: &Arc<Node>, claim: &Arc<Claim>) -> NodeOutcome {
-    let timeout = node.settings.timeout(claim.ledger.ttl());
+    let timeout = node.settings.base_timeout(claim.ledger.ttl());
     let request = Request { claim: claim.clone(), action: Action::RetryRelease, timeout };
     let mut node_request = NodeRequest::new(node, slice::from_ref(node), &request);
     let finished = within(&*node.settings.runtime, timeout, poll_fn(|cx| node_request.poll(cx))).await;

@@ -149,7 +149,9 @@ fn call_to_unresponsive_servers_ends_within_the_documented_bound() {
     for (kind, factor, request) in KINDS {
         for has_connected in [true, false] {
             Harness::new(3).test(async |harness| {
-                for (ttl, node_timeout) in [(s(10), ms(500)), (s(30), ms(1_500)), (s(60), s(2))] {
+                for (ttl, node_timeout) in
+                    [(s(1), ms(250)), (s(10), ms(500)), (s(30), ms(1_500)), (s(60), s(2))]
+                {
                     let node_timeout = node_timeout * factor * if has_connected { 1 } else { 4 };
                     for retries in [0, 3] {
                         let redlock = harness.redlock_over(|_| Unresponsive { has_connected });
