@@ -162,6 +162,7 @@ mod in_memory {
     mod scale;
     mod sharing;
     mod short_ttl;
+    mod slow_first_attempt;
     mod slow_replies;
     mod spawned_using;
     mod split_votes;
