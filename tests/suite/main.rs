@@ -157,6 +157,7 @@ mod in_memory {
     pub(crate) mod queue;
     mod readers_and_writers;
     mod releasing;
+    mod replaced_manager;
     pub(crate) mod restart_guard;
     mod rolling_restart;
     mod scale;
