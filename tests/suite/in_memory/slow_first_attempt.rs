@@ -17,8 +17,8 @@ const PLAIN: MakeRequest = |redlock| redlock.lock("x", TTL);
 const LOCK_ANY: MakeRequest = |redlock| redlock.lock_any(["x"], TTL);
 const SEMAPHORE: MakeRequest = |redlock| redlock.semaphore("x", 1).lock(TTL);
 
-/// Runs `request` with the acquire timeout. The first requests take 1 s, and later requests take
-/// `round_trip`. A request reaches its node after a quarter of that time.
+/// Runs the call with the acquire timeout. The first round trip takes 1 s, and later ones take `round_trip`.
+/// A quarter of each round trip is spent on the way to the node.
 async fn wait(harness: &Harness, request: LockRequest, round_trip: Duration) -> Result<Lock, Error> {
     let set_round_trip = |round_trip: Duration| {
         for node in &harness.nodes {
