@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use redlock_core::{Error, Lock, LockRequest, Redlock};
+use redlock_core::{Error, Lock, LockRequest, Redlock, Runtime as _};
 use redlock_tests::harness::{Harness, MinimalBackend, ms};
 use rstest::rstest;
 
@@ -73,18 +73,36 @@ fn lock_that_expires_shortly_before_the_deadline_is_acquired(
     #[values(true, false)] has_notifications: bool,
     #[values(2, 40)] round_trip: u64,
 ) {
-    let before_deadline = 50 + 5 * round_trip;
+    // A search can take two round trips, so the call reserves six. Two more are a margin.
+    let before_deadline = 50 + 8 * round_trip;
+    // The seed decides whether an attempt is in flight when the last attempt becomes due.
+    for seed in 0..20 {
+        Harness::seeded(seed, 3).test(async |harness| {
+            leave_keys(harness, request, ACQUIRE_TIMEOUT - ms(before_deadline)).await;
+            let redlock =
+                if has_notifications { harness.redlock() } else { harness.redlock_over(MinimalBackend) };
+            wait(harness, request(&redlock), [1_000, round_trip]).await.unwrap().forget();
+        });
+    }
+}
+
+/// No attempt was slow here, so allowing for a second round trip would only make the call give up sooner.
+#[test]
+fn revised_estimate_does_not_shorten_the_wait_for_an_outage_to_end() {
     Harness::new(3).test(async |harness| {
-        leave_keys(harness, request, ACQUIRE_TIMEOUT - ms(before_deadline)).await;
-        let redlock =
-            if has_notifications { harness.redlock() } else { harness.redlock_over(MinimalBackend) };
-        wait(harness, request(&redlock), [1_000, round_trip]).await.unwrap().forget();
+        harness.nodes[1..].iter().for_each(|node| node.shut_down());
+        let recover = async {
+            harness.runtime.sleep(ACQUIRE_TIMEOUT - ms(80)).await;
+            harness.nodes[1..].iter().for_each(|node| node.start());
+        };
+        let (result, ()) = join(wait(harness, PLAIN(&harness.redlock()), [40, 40]), recover).await;
+        result.unwrap().forget();
     });
 }
 
 /// Reading the holder's note takes another round trip after the last attempt.
 #[test]
-fn error_after_the_further_attempt_names_the_holder() {
+fn error_after_an_extra_attempt_names_the_holder() {
     Harness::new(3).test(async |harness| {
         let _held = PLAIN(&harness.redlock()).note("the holder").await.unwrap();
         let request = PLAIN(&harness.redlock()).note("the waiter");
@@ -100,7 +118,7 @@ fn error_after_the_further_attempt_names_the_holder() {
 #[rstest]
 #[case::lock_any(LOCK_ANY)]
 #[case::semaphore(SEMAPHORE)]
-fn further_search_either_acquires_a_name_or_leaves_no_key(#[case] request: MakeRequest) {
+fn extra_search_either_acquires_a_name_or_leaves_no_key(#[case] request: MakeRequest) {
     let is_acquired = |before_deadline| {
         Harness::new(3).test(async |harness| {
             let name = leave_keys(harness, request, ACQUIRE_TIMEOUT - ms(before_deadline)).await;
