@@ -17,10 +17,16 @@
 //! **A leader that hangs at an `await` keeps the lock**, because the extensions continue. Put a timeout on
 //! each step of the leader's work.
 //!
-//! **Failover takes up to about one TTL.** If a leader resigns, a waiting candidate takes over after a round
-//! trip. If a leader crashes, the other candidates have to wait until its lock expires. A shorter TTL
+//! **Failover usually takes up to one TTL.** If a leader resigns, a waiting candidate takes over after a
+//! round trip. If a leader crashes, the other candidates have to wait until its lock expires. A shorter TTL
 //! shortens that wait, but it needs more extensions, and a shorter outage is then enough to end the
-//! leadership.
+//! leadership. Redis reports an expiry late if it has many expiring keys. Failover can then take about 5 s
+//! longer, unless you set a short `retry_delay`.
+//!
+//! **Candidates are elected in no guaranteed order.** Candidates that keep resigning can take turns and
+//! starve another candidate, especially if they are closer to the servers. To prevent this, make the sleep
+//! after resigning long enough for every other candidate to lead once. However, there is no leader while all
+//! candidates sleep.
 //!
 //! **Each leader has a higher term number than the previous leader.** The term is the lock's fencing token.
 //! The leader should attach its term to every command that it sends, and each receiver should reject a
@@ -35,7 +41,7 @@ use tokio::time::{sleep, timeout};
 #[cfg(test)]
 mod tests;
 
-/// The lock's TTL, which limits how long there is no leader after the leader crashes.
+/// The lock's TTL, which largely determines how long there is no leader after the leader crashes.
 const TTL: Duration = Duration::from_secs(3);
 /// How long the example runs when it uses real servers.
 const RUN_TIME: Duration = Duration::from_secs(60);

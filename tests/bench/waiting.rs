@@ -64,7 +64,7 @@ fn manager(servers: &[Server]) -> Redlock {
 
 /// Returns the total time, in microseconds, needed to acquire and release 5,000 locks.
 ///
-/// A client that keeps locking the same resource pauses periodically so that it cannot starve other clients.
+/// A client that keeps locking the same resource pauses periodically to give other clients a chance.
 /// The loop runs for long enough to include such a pause.
 async fn time_cycles(redlock: &Redlock, name: impl Fn(usize) -> String) -> f64 {
     let start = Instant::now();

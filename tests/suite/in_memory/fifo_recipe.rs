@@ -1,12 +1,16 @@
 //! Tests the recipe "Serving waiters in FIFO order" from docs/recipes.md. This file contains a copy of the
-//! recipe's code. The test checks that the copy matches the page, and then that 15 waiters acquire the lock
-//! in the order in which they arrived.
+//! recipe's code. The tests check that the copy matches the page, that 15 waiters acquire the lock in the
+//! order in which they arrived, and that a distant worker does not starve.
 
 use std::{cell::RefCell, time::Duration};
 
 use futures_util::future::{join, join_all};
 use redlock_core::{Error, KeepAlive, Lock, Redlock};
-use redlock_tests::harness::{Harness, ms, s};
+use redlock_tests::{
+    harness::{Harness, ms, s},
+    stress::promises::Distant,
+};
+use rstest::rstest;
 
 use crate::manual::assert_recipe_is_printed;
 
@@ -62,5 +66,32 @@ fn fifo_recipe_serves_separate_managers_in_order_of_arrival() {
         };
         join(join_all(waiters), release).await;
         assert_eq!(*order.borrow(), (1..=15).collect::<Vec<u64>>());
+    });
+}
+
+#[rstest]
+fn fifo_recipe_gives_a_distant_worker_equal_turns(
+    #[values(1, 2, 3)] seed: u64,
+    #[values(0, 1)] servers_down: usize,
+) {
+    Harness::seeded(seed, 3).test(async |harness| {
+        harness.nodes[..servers_down].iter().for_each(|node| node.shut_down());
+        let round_trips = [ms(1), ms(1), ms(21)];
+        let turns = RefCell::new([0_u32; 3]);
+        let work = async |worker: usize| {
+            let redlock = harness
+                .redlock_over(|node| Distant::standalone(node, harness.runtime.clone(), round_trips[worker]));
+            loop {
+                let lock = lock_in_order(&redlock, "deploy", s(10)).await.unwrap();
+                turns.borrow_mut()[worker] += 1;
+                harness.sleep(1_000).await;
+                lock.unlock().await.unwrap();
+            }
+        };
+        harness.cancel_after(s(60), join_all((0..3).map(work))).await;
+
+        // A minute has room for 60 jobs, less the time that the handoffs take.
+        let turns = turns.into_inner();
+        assert!(turns.iter().all(|count| (19..=20).contains(count)), "turns of each worker: {turns:?}");
     });
 }

@@ -1,10 +1,14 @@
-//! Tests the recipe "Leader election" from docs/recipes.md on lock managers that limit how long a call waits.
+//! Tests the recipe "Leader election" from docs/recipes.md on lock managers that limit how long a call waits,
+//! and tests the page's advice against starvation.
 
 use std::{cell::RefCell, num::NonZeroU64, time::Duration};
 
-use futures_util::future::select_all;
-use redlock_core::{Error, Lease, Redlock, RedlockBuilder};
-use redlock_tests::harness::{Harness, ms, s, sim_runtime::SimRuntime};
+use futures_util::future::{join_all, select_all};
+use redlock_core::{Error, Lease, Redlock, RedlockBuilder, Runtime as _};
+use redlock_tests::{
+    harness::{Harness, ms, s, sim_runtime::SimRuntime},
+    stress::promises::Distant,
+};
 use rstest::rstest;
 
 use crate::manual::assert_recipe_is_printed;
@@ -20,7 +24,7 @@ async fn campaign(redlock: &Redlock) -> Error {
             }
         };
         match redlock.using("leader", ttl, elected).fenced().retry_forever().await {
-            // The leader resigned. Give the other candidates a chance.
+            // The leader resigned. Let another candidate take over.
             Ok(()) => tokio::time::sleep(ttl).await,
             // The lock was lost. Campaign again.
             Err(Error::Lost(_)) => {}
@@ -69,6 +73,35 @@ fn standbys_keep_campaigning_beyond_the_limit_of_their_builder(
         // A leader that has resigned sleeps for 10 s, so only a standby can take over this soon.
         assert_eq!(terms_after(2 * TERM).await, 3);
         assert!(LEADERS.take().is_sorted_by(|earlier, later| earlier < later));
+    });
+}
+
+/// Each candidate makes the recipe's call. After resigning, it sleeps for long enough that the other three
+/// candidates can lead once each, instead of for one TTL.
+#[rstest]
+fn long_sleep_after_resigning_lets_a_distant_candidate_lead(
+    #[values(1, 2, 3)] seed: u64,
+    #[values(0, 1)] servers_down: usize,
+) {
+    Harness::seeded(seed, 3).test(async |harness| {
+        harness.nodes[..servers_down].iter().for_each(|node| node.shut_down());
+        let (ttl, pause) = (s(10), 3 * TERM + s(1));
+        let round_trips = [ms(1), ms(1), ms(1), ms(21)];
+        let terms = RefCell::new([0_u32; 4]);
+        let campaign = async |candidate: usize| {
+            let redlock = harness.redlock_over(|node| {
+                Distant::standalone(node, harness.runtime.clone(), round_trips[candidate])
+            });
+            loop {
+                let elected = |_| harness.runtime.sleep(TERM);
+                redlock.using("leader", ttl, elected).fenced().retry_forever().await.unwrap();
+                terms.borrow_mut()[candidate] += 1;
+                harness.runtime.sleep(pause).await;
+            }
+        };
+        // The extra half term covers the handoffs, and the time in which all candidates sleep.
+        harness.cancel_after(12 * TERM + TERM / 2, join_all((0..4).map(campaign))).await;
+        assert_eq!(terms.into_inner(), [3; 4], "terms of each candidate");
     });
 }
 
