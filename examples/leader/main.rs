@@ -25,7 +25,7 @@
 //!
 //! **Candidates are elected in no guaranteed order.** Candidates that keep resigning can take turns and
 //! starve another candidate, especially if they are closer to the servers. To prevent this, make the sleep
-//! after resigning long enough for every other candidate to lead once. However, there is no leader while all
+//! after resigning long enough for all other candidates to lead once. However, there is no leader while all
 //! candidates sleep.
 //!
 //! **Each leader has a higher term number than the previous leader.** The term is the lock's fencing token.
@@ -41,7 +41,7 @@ use tokio::time::{sleep, timeout};
 #[cfg(test)]
 mod tests;
 
-/// The lock's TTL, which largely determines how long there is no leader after the leader crashes.
+/// The lock's TTL, which largely determines the failover time after a crash.
 const TTL: Duration = Duration::from_secs(3);
 /// How long the example runs when it uses real servers.
 const RUN_TIME: Duration = Duration::from_secs(60);

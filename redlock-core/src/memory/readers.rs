@@ -2,7 +2,7 @@
 //!
 //! The server records each reader's lock token and expiry time separately from the key. The key itself holds
 //! `SHARED_MARKER` until its last reader expires, so writers see it as held. A waiting writer can place a
-//! hold-back on the key, which blocks new readers so that the writer does not starve.
+//! hold-back on the key, which blocks new readers to give the writer priority.
 
 use std::time::{Duration, Instant};
 

@@ -213,7 +213,7 @@ impl<'a> Command<'a> {
         Self::with_counters(script, request.resources, arguments, request.counter_ttl)
     }
 
-    /// Returns the command that makes new readers wait, so that they cannot starve a waiting writer.
+    /// Returns the command that makes new readers wait, to give a waiting writer priority.
     ///
     /// For the request's TTL, the server refuses new shared locks on those keys that currently have readers.
     /// A TTL of zero cancels an earlier request that had the same [`owner`](HoldBack::owner). The server

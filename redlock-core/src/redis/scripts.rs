@@ -564,7 +564,7 @@ end
 return reply",
 };
 
-/// Starts or cancels a hold-back, which blocks new readers so that they cannot starve a waiting writer.
+/// Starts or cancels a hold-back, which blocks new readers to give a waiting writer priority.
 ///
 /// * KEYS: the lock keys, followed by their hold-back keys. New readers are refused until such a key expires.
 /// * ARGV: the duration of the hold-back in milliseconds, or 0 to cancel it, and the waiting writer's token.

@@ -47,7 +47,7 @@ pub(crate) async fn send(nodes: &Nodes, mut requests: BoxFuture<()>) {
     }
 }
 
-/// Makes the nodes refuse new readers for `length`, so that a waiting writer does not starve. `owner` is the
+/// Makes the nodes refuse new readers for `length`, so that a waiting writer has priority. `owner` is the
 /// writer's lock token, and a `length` of zero ends that writer's hold-back.
 ///
 /// A hold-back expires by itself, so a writer that crashes does not block readers for good.

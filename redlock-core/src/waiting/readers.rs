@@ -2,7 +2,7 @@
 //! them.
 //!
 //! Readers pass through their queue in batches, and do not back off before their first attempt. A writer that
-//! readers have refused blocks new readers with a *hold-back*, so that they cannot starve it.
+//! readers have refused blocks new readers with a *hold-back*, which gives the writer priority.
 //!
 //! [`Sharing`] knows whether its call is a reader, or a writer that has met readers. It does not know the
 //! call's retries or its error. An exclusive call is affected only if a node reports readers, or refuses

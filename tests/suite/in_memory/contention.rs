@@ -1,9 +1,9 @@
 //! Tests fairness and overhead when several lock managers compete for one resource.
 //!
 //! Each manager stands for a separate process, so the managers share no wait queue and can only take turns by
-//! backing off. The tests check that no manager starves if turns are short and all managers are equally far
-//! from the nodes, and that the backoff costs little when there is no contention. A turn is one acquire, hold
-//! and release of the lock.
+//! backing off. The tests check that the backoff costs little without contention, and that no manager starves
+//! when turns are short and all managers are equally far from the nodes. A turn is one acquire, hold and
+//! release of the lock.
 
 use std::{
     cell::{Cell, RefCell},

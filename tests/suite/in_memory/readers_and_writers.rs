@@ -1,4 +1,4 @@
-//! Tests that the readers and writers of a shared lock do not starve each other. A writer that is refused
+//! Tests how long the readers and writers of a shared lock wait for each other. A writer that is refused
 //! because of readers asks the nodes for a hold-back, which blocks new readers until the current ones have
 //! finished. The tests run readers and writers in loops and measure how long each side waits. They also check
 //! that a hold-back does not block readers when the writer cannot use the lock or has gone away.
