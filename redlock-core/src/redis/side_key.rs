@@ -73,7 +73,7 @@ impl<'a> SideKey<'a> {
     }
 
     /// Returns the key that makes the server refuse new shared locks on the resource. A writer that waits for
-    /// an exclusive lock sets this key, so that it has priority over new readers.
+    /// an exclusive lock sets this key to get priority over new readers.
     #[must_use]
     pub fn waits(resource: &'a str) -> Self {
         Self::new(resource, SideKind::HoldBack)
