@@ -153,6 +153,7 @@ mod in_memory {
     mod overload;
     mod own_keys;
     mod panics;
+    mod periodic_recipe;
     mod pool_recipe;
     pub(crate) mod queue;
     mod readers_and_writers;
