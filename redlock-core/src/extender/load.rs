@@ -44,7 +44,8 @@ pub(super) struct Slot {
     pub(super) id: u64,
 }
 
-/// How long an extension counts at most. `Load` relies on every `Time` sorting before `Completed`.
+/// When an extension stops counting: at the given time, or only when it has completed. `Load` relies on every
+/// `Time` sorting before `Completed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Until {
     Time(Instant),
