@@ -10,7 +10,7 @@ use redlock_redis_rs::{
 };
 
 #[cfg(feature = "tls")]
-use crate::tls;
+use crate::tls::TlsFiles;
 use crate::{
     address::{host_and_port, is_socket, is_url, scheme_and_address},
     advice, arguments,
@@ -48,8 +48,8 @@ pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<Redi
         ));
     }
     #[cfg(feature = "tls")]
-    if let Some(certificates) = tls::certificates(nodes)? {
-        return open_list(&nodes.urls, &env_value, |url| tls::open(url, certificates.clone(), nodes));
+    if let Some(files) = TlsFiles::load(nodes, output)? {
+        return open_list(&nodes.urls, &env_value, |url| files.open(url));
     }
     open_list(&nodes.urls, &env_value, |url| RedisBackend::open(url))
 }

@@ -20,7 +20,7 @@ use crate::cli::{
 const PASSWORD: &str = "Zq7xWv3KpT9mRb2Y";
 
 /// Fails if `output` contains eight consecutive characters of `secret`, as text or as a list of bytes.
-fn assert_hides(secret: &str, output: &str) {
+pub(crate) fn assert_hides(secret: &str, output: &str) {
     let squeezed: String = output.split_whitespace().collect();
     let lines = secret.lines().filter(|line| !line.starts_with("-----"));
     for piece in lines.flat_map(|line| line.as_bytes().windows(8)) {

@@ -9,6 +9,8 @@ use tempfile::TempDir;
 
 use crate::cli::process::{CommandLine, soon};
 
+mod reading;
+
 /// Writes a new CA certificate to `folder`, together with a key and a certificate for 127.0.0.1 that the CA
 /// has signed. The servers and the client use the same key and certificate.
 pub(crate) fn write_certificates(folder: &Path) {
