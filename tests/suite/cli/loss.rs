@@ -201,6 +201,20 @@ fn successful_command_exits_with_79_if_the_lock_was_lost() {
     assert!(ended.err.contains("code 0, but the lock had already been lost"), "{}", ended.err);
 }
 
+/// The command ends before the next extension, so only the release can notice the restart. That release
+/// cannot tell a missing key from a key that it removed itself before its connection broke.
+#[test]
+fn unconfirmed_release_after_an_empty_restart_warns_and_keeps_the_exit_code() {
+    let mut servers = Server::start_some(3);
+    let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 0";
+    let mut process = start(&servers, "--ttl 10m", script, "up");
+    servers.iter_mut().for_each(Server::restart_empty);
+    fs::write(process.path("go"), "").unwrap();
+    let ended = process.wait();
+    assert_eq!(ended.code, 0, "{}", ended.err);
+    assert!(ended.err.contains("the lock may have been lost"), "{}", ended.err);
+}
+
 #[test]
 fn watchdog_stops_the_command_when_redlock_is_killed() {
     let servers = Server::start_some(3);
