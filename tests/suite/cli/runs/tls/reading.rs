@@ -153,9 +153,11 @@ fn job_survives_files_that_become_unusable_and_warns_once() {
     let cases = [
         ("rm own.key", "own.key: cannot read the file: No such file"),
         (": >own.pem", "own.pem: the file contains no CERTIFICATE"),
-        ("rm ca.pem; mkfifo ca.pem", "ca.pem: cannot read the file: it is no longer a regular file"),
-        ("truncate -s 100 ca.pem", "is damaged"),
-        ("truncate -s 150 own.key", "is damaged"),
+        ("mkfifo pipe; mv pipe ca.pem", "ca.pem: cannot read the file: it is no longer a regular file"),
+        ("truncate -s 100 ca.pem", "a file is incomplete or damaged"),
+        // The parser's error would quote this line, which contains a part of the key.
+        (r"sed -i '2s/^/-----BEGIN /' own.key", "a file is incomplete or damaged"),
+        ("sed -i 3d own.pem", "--cert or --key is damaged or unsupported: invalid peer certificate"),
     ];
     in_parallel(cases, |(damage, cause)| {
         let setup = Setup::new();
@@ -192,7 +194,8 @@ fn waiting_run_survives_a_certificate_that_is_renewed_before_its_key() {
     let mut process = setup.line(EXEC, &format!("run {REGULAR_FILES} x -- true")).start();
     let has_attempted = |server: &Server| server.calls("set") + server.calls("eval") > 1;
     assert!(soon(|| setup.servers.iter().all(has_attempted)), "{}", process.err());
-    copy(&files(&renewed)[1..2], &setup.client_files[1..2]);
+    // Replace the file in one step, so that `redlock` cannot warn about an empty file instead.
+    fs::rename(&files(&renewed)[1], &setup.client_files[1]).unwrap();
     setup.close_connections();
     assert!(soon(|| process.err().contains(WARNING) || process.has_ended()));
     setup.servers.iter().for_each(|server| server.command::<()>(&["DEL", "x"]));
