@@ -1,8 +1,8 @@
 //! Tracks which of the extensions in flight count towards the limit that `pace.rs` sets.
 //!
 //! An ordinary extension counts until it completes. An extension that waits longer counts only until its node
-//! timeout has passed. It therefore holds up other locks no longer than an extension that times out, even on
-//! a shard that never replies.
+//! timeout has passed. Even on a shard that never replies, it therefore delays other locks at most as long as
+//! an ordinary extension that times out.
 
 use std::{collections::BTreeSet, time::Instant};
 
