@@ -20,8 +20,9 @@ use redlock_redis_rs::{
 
 use crate::{
     advice,
+    arguments::Run,
     exit::Failure,
-    node_health::{FAILURE_THRESHOLD, NodeHealth, Quorum},
+    node_health::{FAILURE_THRESHOLD, NodeHealth, Operation, Quorum, failing_minority},
     output::{Output, readable},
 };
 
@@ -29,20 +30,20 @@ use crate::{
 pub(crate) fn monitored(
     nodes: Vec<RedisBackend>,
     output: &Output,
-    quiet: bool,
-    max_ttl: Option<Duration>,
+    arguments: &Run,
 ) -> Result<(Redlock, Arc<NodeMonitor>), Failure> {
+    let (ttl, max_ttl) = (arguments.ttl(), arguments.max_ttl);
     let monitor = Arc::new(NodeMonitor {
         output: output.clone(),
         max_ttl,
         reports_quorum: AtomicBool::new(false),
         state: Mutex::new(State {
-            nodes: nodes.iter().map(|node| NodeHealth::new(node.name().unwrap_or_default())).collect(),
+            nodes: nodes.iter().map(|node| NodeHealth::new(node.name().unwrap_or_default(), ttl)).collect(),
             printed: BTreeMap::new(),
             reported_quorum: Quorum::Available,
             removals: 0,
             is_acquired: false,
-            reports_minority: !quiet,
+            reports_minority: !arguments.quiet,
         }),
     });
     let nodes = nodes.into_iter().enumerate();
@@ -69,7 +70,7 @@ struct State {
     nodes: Vec<NodeHealth>,
     /// The last reply to each kind of request, such as "extend", by the node's position. `--verbose` prints a
     /// reply only if it differs from the previous one.
-    printed: BTreeMap<(usize, String), String>,
+    printed: BTreeMap<(usize, Operation), String>,
     /// What the last message about the quorum said.
     reported_quorum: Quorum,
     /// The number of releases to which a node has replied that it removed the keys.
@@ -127,14 +128,12 @@ impl NodeMonitor {
 
     fn report_minority(&self, fault: impl Fn(&NodeHealth) -> Option<String>) {
         let mut state = self.state();
-        let faults: Vec<String> =
-            state.nodes.iter().filter_map(|node| Some(format!("{}: {}", node.name, fault(node)?))).collect();
-        let working = state.nodes.len() - faults.len();
-        let is_minority = !faults.is_empty() && working > state.nodes.len() / 2;
-        if state.is_acquired && state.reports_minority && is_minority {
+        if state.is_acquired
+            && state.reports_minority
+            && let Some(faults) = failing_minority(&state.nodes, fault)
+        {
             state.reports_minority = false;
             drop(state);
-            let faults = faults.join("; ");
             self.output.print(format!(
                 "a minority of the servers is failing ({faults}); the lock still has a quorum"
             ));
@@ -155,7 +154,7 @@ impl NodeMonitor {
 
     /// Records a node's reply to a request, and prints a message if the reply or the state of the quorum has
     /// changed.
-    fn record_reply(&self, position: usize, operation: &str, took: Duration, answer: &NodeOutcome) {
+    fn record_reply(&self, position: usize, operation: Operation, took: Duration, answer: &NodeOutcome) {
         let mut state = self.state();
         let (now, failed) = (Instant::now(), matches!(answer, NodeOutcome::Failed(_)));
         state.removals += usize::from(matches!(answer, NodeOutcome::Removed));
@@ -167,9 +166,9 @@ impl NodeMonitor {
         {
             reply += &format!(", under the restart guard until the server has run for {}", readable(max_ttl));
         }
-        node.record_reply(&reply, failed, operation == RELEASE);
+        node.record_reply(operation, &reply, failed, now);
         let name = node.name.clone();
-        let previous_reply = state.printed.insert((position, operation.to_owned()), reply.clone());
+        let previous_reply = state.printed.insert((position, operation), reply.clone());
 
         let quorum = Quorum::of(&state.nodes, state.is_acquired, now);
         let quorum_changed = self.reports_quorum.load(Ordering::SeqCst) && quorum != state.reported_quorum;
@@ -214,7 +213,7 @@ impl MonitoredNode {
     /// lock's token is redacted from errors, because the monitor may print them.
     async fn observe<T>(
         &self,
-        operation: &str,
+        operation: Operation,
         token: &Token,
         request: impl Future<Output = Result<T, BackendError>>,
         outcome: impl FnOnce(&T) -> NodeOutcome,
@@ -235,11 +234,11 @@ impl MonitoredNode {
 #[async_trait]
 impl LockBackend for MonitoredNode {
     async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe("acquire", request.token, self.node.acquire(request), acquire_outcome).await
+        self.observe(Operation::Acquire, request.token, self.node.acquire(request), acquire_outcome).await
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe("extend", request.token, self.node.extend(request), acquire_outcome).await
+        self.observe(Operation::Extend, request.token, self.node.extend(request), acquire_outcome).await
     }
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
@@ -247,11 +246,11 @@ impl LockBackend for MonitoredNode {
             ReleaseReply::Removed => NodeOutcome::Removed,
             _ => NodeOutcome::NotHeld,
         };
-        self.observe(RELEASE, request.token, self.node.release(request), removed).await
+        self.observe(Operation::Release, request.token, self.node.release(request), removed).await
     }
 
     async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe("replace", request.new, self.node.replace(request), acquire_outcome).await
+        self.observe(Operation::Replace, request.new, self.node.replace(request), acquire_outcome).await
     }
 
     fn can_shorten(&self) -> bool {
@@ -259,7 +258,7 @@ impl LockBackend for MonitoredNode {
     }
 
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe("shorten", request.token, self.node.shorten(request), acquire_outcome).await
+        self.observe(Operation::Shorten, request.token, self.node.shorten(request), acquire_outcome).await
     }
 
     fn can_fence(&self) -> bool {
@@ -267,11 +266,12 @@ impl LockBackend for MonitoredNode {
     }
 
     async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
-        self.observe("acquire", request.token, self.node.acquire_fenced(request), fenced_outcome).await
+        self.observe(Operation::Acquire, request.token, self.node.acquire_fenced(request), fenced_outcome)
+            .await
     }
 
     async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
-        let operation = if request.ttl.is_some() { "extend" } else { "raise" };
+        let operation = if request.ttl.is_some() { Operation::Extend } else { Operation::Raise };
         self.observe(operation, request.token, self.node.raise(request), fenced_outcome).await
     }
 
@@ -326,13 +326,13 @@ impl LockBackend for MonitoredNode {
 /// this guard without a reply records a timeout.
 struct PendingRequest<'a> {
     node: &'a MonitoredNode,
-    operation: &'a str,
+    operation: Operation,
     start: Instant,
     answered: bool,
 }
 
 impl<'a> PendingRequest<'a> {
-    fn new(node: &'a MonitoredNode, operation: &'a str, start: Instant) -> Self {
+    fn new(node: &'a MonitoredNode, operation: Operation, start: Instant) -> Self {
         Self { node, operation, start, answered: false }
     }
 
@@ -366,5 +366,4 @@ fn fenced_outcome(reply: &FencedReply) -> NodeOutcome {
     }
 }
 
-const RELEASE: &str = "release";
 const NO_ANSWER: &str = "no answer yet";

@@ -1,7 +1,10 @@
 //! Derives the health of each node, and the availability of a quorum, from the nodes' replies. The module
 //! reads no clock and prints nothing. `monitor.rs` supplies the replies and prints the messages.
 
-use std::time::{Duration, Instant};
+use std::{
+    fmt,
+    time::{Duration, Instant},
+};
 
 /// Whether a quorum of the nodes can vote, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,13 +32,42 @@ impl Quorum {
     }
 }
 
+/// The kind of a request to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Operation {
+    Acquire,
+    Extend,
+    Raise,
+    Release,
+    Replace,
+    Shorten,
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Acquire => "acquire",
+            Self::Extend => "extend",
+            Self::Raise => "raise",
+            Self::Release => "release",
+            Self::Replace => "replace",
+            Self::Shorten => "shorten",
+        })
+    }
+}
+
 /// What the replies of one node have shown so far.
 #[derive(Debug, Default)]
 pub(crate) struct NodeHealth {
     pub(crate) name: String,
     /// The node's last reply or error, as text.
     pub(crate) last_reply: Option<String>,
-    /// The number of consecutive failed requests.
+    /// How long consecutive failed extensions count as a single failure.
+    tolerance: Duration,
+    /// When the latest fault stops being tolerated, or `None` if it did not begin with a failed extension.
+    tolerated_until: Option<Instant>,
+    /// The number of consecutive failed requests. Extensions that fail before `tolerated_until` count as one
+    /// failure in total.
     failures: usize,
     /// Whether the most recent of those failed requests was a release.
     release_failed: bool,
@@ -47,19 +79,31 @@ pub(crate) struct NodeHealth {
 }
 
 impl NodeHealth {
-    pub(crate) fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), ..Self::default() }
+    pub(crate) fn new(name: &str, ttl: Duration) -> Self {
+        Self { name: name.to_owned(), tolerance: ttl / TOLERANCE_DIVISOR, ..Self::default() }
     }
 
     /// Records the node's `reply` to a request, or its error if the request `failed`.
-    pub(crate) fn record_reply(&mut self, reply: &str, failed: bool, is_release: bool) {
+    ///
+    /// Failed extensions are tolerated for a while, because they are retried, and a warning about a harmless
+    /// fault would make cron send mail. Other failures count at once, because the run may be about to exit.
+    pub(crate) fn record_reply(&mut self, operation: Operation, reply: &str, failed: bool, now: Instant) {
+        let (is_extension, is_release) = (operation == Operation::Extend, operation == Operation::Release);
         // A successful release does not show that a node has recovered, unless a release was what failed. For
         // example, a server that is out of memory refuses new keys but still deletes them.
-        if failed || !is_release || self.release_failed {
-            self.failures = if failed { self.failures + 1 } else { 0 };
-            self.release_failed = failed && is_release;
-            self.last_reply = Some(reply.to_owned());
+        if is_release && !failed && !self.release_failed {
+            return;
         }
+        if !failed {
+            self.failures = 0;
+        } else if self.failures == 0 {
+            self.failures = 1;
+            self.tolerated_until = is_extension.then(|| now + self.tolerance);
+        } else if !is_extension || self.tolerated_until.is_none_or(|until| now >= until) {
+            self.failures += 1;
+        }
+        self.release_failed = failed && is_release;
+        self.last_reply = Some(reply.to_owned());
     }
 
     /// Records that the server has been running for `uptime` at `now`.
@@ -89,9 +133,23 @@ impl NodeHealth {
     }
 }
 
+/// Lists the nodes for which `fault` describes a problem. Returns `None` if there are no such nodes, or if
+/// the working nodes are not a quorum. Here, even a tolerated failure means that a node is not working.
+pub(crate) fn failing_minority(
+    nodes: &[NodeHealth],
+    fault: impl Fn(&NodeHealth) -> Option<String>,
+) -> Option<String> {
+    let faults: Vec<String> =
+        nodes.iter().filter_map(|node| Some(format!("{}: {}", node.name, fault(node)?))).collect();
+    let working = nodes.iter().filter(|node| node.failures == 0 && fault(node).is_none()).count();
+    (!faults.is_empty() && working > nodes.len() / 2).then(|| faults.join("; "))
+}
+
 /// The number of consecutive failures after which a node counts as failing. A single failure may only mean
 /// that the server closed an idle connection, in which case the request is sent again.
 pub(crate) const FAILURE_THRESHOLD: usize = 2;
+/// Failed extensions are tolerated for the TTL divided by this number.
+const TOLERANCE_DIVISOR: u32 = 3;
 
 #[cfg(test)]
 mod tests {
@@ -104,13 +162,74 @@ mod tests {
         uptimes.map(|uptime| {
             let mut node = NodeHealth::default();
             node.record_uptime(Duration::from_secs(uptime), MAX_TTL, now);
-            node.record_reply("granted", false, false);
+            node.record_reply(Operation::Acquire, "granted", false, now);
             node
         })
     }
 
     fn fail(node: &mut NodeHealth) {
-        (0..FAILURE_THRESHOLD).for_each(|_| node.record_reply("connection failed", true, false));
+        for _ in 0..FAILURE_THRESHOLD {
+            node.record_reply(Operation::Acquire, "connection failed", true, Instant::now());
+        }
+    }
+
+    /// Returns a node's health after `requests`, with a TTL of 30 s. Each entry has the time in seconds, the
+    /// kind of request, and the reply, which is "ok" unless the request failed.
+    fn after(requests: &[(u64, Operation, &str)]) -> NodeHealth {
+        let (mut node, start) = (NodeHealth::new("node", Duration::from_secs(30)), Instant::now());
+        for &(seconds, operation, reply) in requests {
+            node.record_reply(operation, reply, reply != "ok", start + Duration::from_secs(seconds));
+        }
+        node
+    }
+
+    fn is_failing(requests: &[(u64, Operation, &str)]) -> bool {
+        after(requests).fault(FAILURE_THRESHOLD).is_some()
+    }
+
+    fn failed_extension(seconds: u64) -> (u64, Operation, &'static str) {
+        (seconds, Operation::Extend, "down")
+    }
+
+    #[test]
+    fn failed_extensions_count_once_they_have_lasted_for_a_third_of_the_ttl() {
+        assert!(!is_failing(&[0, 0, 3, 6, 9].map(failed_extension)));
+        assert!(is_failing(&[0, 0, 3, 6, 9, 10].map(failed_extension)));
+    }
+
+    #[test]
+    fn fault_after_a_recovery_is_tolerated_again() {
+        let mut requests = [0, 10, 12, 15, 24, 25].map(failed_extension);
+        requests[2].2 = "ok";
+        assert!(!is_failing(&requests[..5]));
+        assert!(is_failing(&requests));
+    }
+
+    #[test]
+    fn other_failed_requests_count_at_once() {
+        use Operation::{Acquire, Raise, Release, Replace, Shorten};
+        for operation in [Acquire, Raise, Release, Replace, Shorten] {
+            let (other, extension) = ((0, operation, "down"), failed_extension(0));
+            assert!(!is_failing(&[other]), "{operation}");
+            for requests in [
+                &[other, other][..],
+                &[other, extension],
+                &[extension, other],
+                &[extension, other, extension],
+            ] {
+                assert!(is_failing(requests), "{requests:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn tolerated_node_does_not_count_towards_the_remaining_quorum() {
+        let warning = |second_node| {
+            let nodes = [after(&[0, 10].map(failed_extension)), second_node, after(&[])];
+            failing_minority(&nodes, |node| node.fault(FAILURE_THRESHOLD))
+        };
+        assert_eq!(warning(after(&[])).as_deref(), Some("node: down"));
+        assert_eq!(warning(after(&[7, 10].map(failed_extension))), None);
     }
 
     #[test]
