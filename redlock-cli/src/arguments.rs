@@ -253,8 +253,9 @@ impl Run {
 
     /// Returns the grace period: the longest time between SIGTERM and SIGKILL if the lock is about to expire.
     ///
-    /// The period is capped at a third of the TTL, because the next extension may not start until half of the
-    /// TTL has passed. A much longer period would stop the command even though the lock is healthy.
+    /// The period is capped at a third of the TTL, which leaves time to retry failed extensions before
+    /// SIGTERM. During `--at-least`, extensions can be half a TTL apart, so a much longer period would stop
+    /// the command even though the lock is healthy.
     pub(crate) fn grace(&self) -> Duration {
         self.kill_after.unwrap_or(Duration::MAX).min(self.ttl() / 3)
     }

@@ -18,6 +18,7 @@ mod cli {
     mod descendants;
     mod force_release;
     mod loss;
+    mod outages;
     mod pauses;
     pub(crate) mod process;
     mod process_tree;
@@ -127,6 +128,7 @@ mod in_memory {
     mod combinators;
     mod contention;
     mod duplicate_servers;
+    mod eager_extensions;
     mod enclosing_lock;
     mod errors;
     mod expired;

@@ -99,9 +99,10 @@ impl<'a> ReleaseWatch<'a> {
     }
 }
 
-/// A key that changes again this soon has probably been released, because extensions are rarely so close
-/// together. Verifying would miss such a release: by the time the key is read, the next client already holds
-/// it.
+/// A key that changes again this soon is assumed to have been released. Verifying would miss such a release:
+/// by the time the key is read, the next client already holds it. If the change was an extension, the waiter
+/// makes an attempt in vain. Extensions are this close together only with short TTLs (under 1.5 s for
+/// `redlock run`).
 const EAGER_WINDOW: Duration = Duration::from_millis(100);
 /// How long a call for a shared lock sleeps before it starts watching. The watch only waits until no writer
 /// is waiting, so it can complete at once although the node would still refuse the call. The pause prevents a

@@ -60,7 +60,7 @@ fn leave_stuck_lock(servers: &[Server], options: &str) -> String {
 fn start_waiting_clients(servers: &[Server]) -> [Process; 2] {
     let job = "echo >started; until [ -e finish ]; do sleep 0.05; done";
     let clients =
-        [(); 2].map(|()| CommandLine::new(servers, &format!("run --ttl 10m {KEY}")).script(job).start());
+        [(); 2].map(|()| CommandLine::new(servers, &format!("run --ttl 1h {KEY}")).script(job).start());
     assert!(soon(|| servers[0].info("clients", "tracking_clients") >= 2.0));
     assert!(!clients.iter().any(has_started));
     clients

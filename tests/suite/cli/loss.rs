@@ -193,7 +193,8 @@ fn command_keeps_running_when_a_minority_is_paused_or_killed() {
 fn successful_command_exits_with_79_if_the_lock_was_lost() {
     let servers = Server::start_some(3);
     let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 0";
-    let mut process = start(&servers, "--ttl 1m", script, "up");
+    // The TTL is so long that the release notices the loss before an extension does.
+    let mut process = start(&servers, "--ttl 1h", script, "up");
     servers.iter().for_each(|server| server.command::<()>(&["DEL", "x"]));
     fs::write(process.path("go"), "").unwrap();
     let ended = process.wait();
@@ -207,7 +208,7 @@ fn successful_command_exits_with_79_if_the_lock_was_lost() {
 fn unconfirmed_release_after_an_empty_restart_warns_and_keeps_the_exit_code() {
     let mut servers = Server::start_some(3);
     let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 0";
-    let mut process = start(&servers, "--ttl 10m", script, "up");
+    let mut process = start(&servers, "--ttl 1h", script, "up");
     servers.iter_mut().for_each(Server::restart_empty);
     fs::write(process.path("go"), "").unwrap();
     let ended = process.wait();

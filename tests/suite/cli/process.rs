@@ -242,6 +242,12 @@ pub(crate) fn is_extended(server: &Server) -> bool {
     })
 }
 
+/// Follows the extensions of the lock `x` on `server`, and returns whether they continue for `duration`.
+pub(crate) fn is_extended_for(server: &Server, duration: Duration) -> bool {
+    let start = Instant::now();
+    soon(|| is_extended(server) && start.elapsed() > duration)
+}
+
 /// Returns whether a `redlock` process that has exited released `key` on all `servers`. `redlock` waits for a
 /// majority of the servers, so the key must already be gone from a majority, and soon from the rest.
 pub(crate) fn is_released(servers: &[Server], key: &str) -> bool {

@@ -11,7 +11,7 @@ use redlock_tests::harness::{
 use rustix::process::Signal;
 
 use crate::cli::process::{
-    CommandLine, Process, in_parallel, is_extended, is_released, is_removed_soon, reports_stall, soon,
+    CommandLine, Process, in_parallel, is_extended_for, is_released, is_removed_soon, reports_stall, soon,
 };
 
 pub(super) mod tls;
@@ -360,8 +360,8 @@ fn closed_idle_connections_are_not_reported_as_failures() {
         let mut servers = Server::start_some_with(closing, &["--timeout", "1"]);
         servers.extend(Server::start_some(3 - closing));
         let script = "while [ ! -e go ]; do sleep 0.1; done";
-        // A short grace period leaves more of the TTL for a slow extension.
-        let line = CommandLine::new(&servers, "run --verbose --ttl 6s --kill-after 100ms x");
+        // With this TTL, a connection is idle for 2 to 3 s between extensions.
+        let line = CommandLine::new(&servers, "run --verbose --ttl 30s x");
         let mut process = line.script(script).start();
         let closed = || process.err().matches("extend: no usable reply: connection failed").count();
         assert!(soon(|| closed() >= 2 * closing), "{}", process.err());
@@ -553,7 +553,8 @@ fn command_that_exceeds_its_time_limit_gets_the_full_grace_period_before_sigkill
     let mut process = line.script(script).start();
     process.wait_for("up");
     assert!(soon(|| process.err().contains("the --at-most time limit was reached")));
-    assert!(is_extended(&servers[0]) && is_extended(&servers[0]), "{}", process.err());
+    // A lost lock caps the grace period at 2 s. Wait longer, to show that no cap applies here.
+    assert!(is_extended_for(&servers[0], Duration::from_secs(4)), "{}", process.err());
     fs::write(process.path("go"), "").unwrap();
     let ended = process.wait();
     assert_eq!((ended.code, process.read("state").as_str()), (124, "stored\n"), "{}", ended.err);

@@ -8,8 +8,12 @@ use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::{Signal, kill_process_group};
 
 use crate::cli::process::{
-    CommandLine, in_parallel, is_extended, is_released, is_removed_soon, is_running, soon, state_of,
+    CommandLine, in_parallel, is_extended, is_extended_for, is_released, is_removed_soon, is_running, soon,
+    state_of,
 };
+
+/// The grace period at a TTL of 9 s. After a forwarded signal, a job may keep its lock for longer than this.
+const GRACE: Duration = Duration::from_secs(3);
 
 #[test]
 fn signals_are_forwarded_to_the_command_and_its_children() {
@@ -108,7 +112,7 @@ fn lock_is_extended_while_the_command_handles_sigterm() {
     let mut process = CommandLine::new(&servers, "run --ttl 9s x").script(script).start();
     process.wait_for("up");
     process.signal(Signal::TERM);
-    assert!(is_extended(&servers[0]), "the lock must be extended while the command shuts down");
+    assert!(is_extended_for(&servers[0], GRACE), "the lock must be extended while the command shuts down");
     fs::write(process.path("go"), "").unwrap();
     assert_eq!(process.finish().code, 4);
     assert!(is_released(&servers, "x"));
@@ -289,7 +293,7 @@ fn lock_is_held_after_sigterm_until_child_processes_exit() {
         process.wait_for("up");
         process.signal(Signal::TERM);
         assert!(soon(|| process.err().contains("the command has ended, but process group ")));
-        assert!(is_extended(&servers[0]), "{}", process.err());
+        assert!(is_extended_for(&servers[0], GRACE), "{}", process.err());
         fs::write(process.path("go"), "").unwrap();
         let ended = process.wait();
         assert_eq!(ended.code, code, "{}", ended.err);
