@@ -156,21 +156,22 @@ impl NodeMonitor {
     /// changed.
     fn record_reply(&self, position: usize, operation: Operation, took: Duration, answer: &NodeOutcome) {
         let mut state = self.state();
-        let (now, failed) = (Instant::now(), matches!(answer, NodeOutcome::Failed(_)));
+        let now = Instant::now();
+        let error = if let NodeOutcome::Failed(error) = answer { Some(error.kind()) } else { None };
         state.removals += usize::from(matches!(answer, NodeOutcome::Removed));
         let node = &mut state.nodes[position];
         let mut reply = advice::for_command(&answer.to_string());
         if let Some(max_ttl) = self.max_ttl
-            && !failed
+            && error.is_none()
             && node.is_guarded(now)
         {
             reply += &format!(", under the restart guard until the server has run for {}", readable(max_ttl));
         }
-        node.record_reply(operation, &reply, failed, now);
+        node.record_reply(operation, &reply, error, now);
         let name = node.name.clone();
         let previous_reply = state.printed.insert((position, operation), reply.clone());
 
-        let quorum = Quorum::of(&state.nodes, state.is_acquired, now);
+        let quorum = state.reported_quorum.next(&state.nodes, state.is_acquired, now);
         let quorum_changed = self.reports_quorum.load(Ordering::SeqCst) && quorum != state.reported_quorum;
         if quorum_changed {
             state.reported_quorum = quorum;

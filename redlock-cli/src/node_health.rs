@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use redlock_redis_rs::BackendErrorKind;
+
 /// Whether a quorum of the nodes can vote, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Quorum {
@@ -17,9 +19,20 @@ pub(crate) enum Quorum {
 }
 
 impl Quorum {
+    /// Returns the state that follows `self`. For a held lock, an outage ends only once the last request has
+    /// succeeded on a quorum, because a node whose fault is tolerated may still be down.
+    pub(crate) fn next(self, nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
+        let has_recovered = nodes.iter().filter(|node| node.failures == 0).count() > nodes.len() / 2;
+        if self == Self::Outage && is_acquired && !has_recovered {
+            self
+        } else {
+            Self::of(nodes, is_acquired, now)
+        }
+    }
+
     /// Returns the state of the quorum at `now`. The restart guard matters only until the lock is acquired,
     /// because a node under the guard can still renew its vote for a held lock.
-    pub(crate) fn of(nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
+    fn of(nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
         let quorum = nodes.len() / 2 + 1;
         let working = || nodes.iter().filter(|node| node.failures < FAILURE_THRESHOLD);
         if working().count() < quorum {
@@ -69,8 +82,8 @@ pub(crate) struct NodeHealth {
     /// The number of consecutive failed requests. Extensions that fail before `tolerated_until` count as one
     /// failure in total.
     failures: usize,
-    /// Whether the most recent of those failed requests was a release.
-    release_failed: bool,
+    /// Whether a successful release would show that the node has recovered from those failures.
+    release_shows_recovery: bool,
     /// The reason why the lock manager does not count this node's vote even though the node replies. This
     /// happens when two nodes point to the same server.
     no_vote_reason: Option<String>,
@@ -83,15 +96,20 @@ impl NodeHealth {
         Self { name: name.to_owned(), tolerance: ttl / TOLERANCE_DIVISOR, ..Self::default() }
     }
 
-    /// Records the node's `reply` to a request, or its error if the request `failed`.
+    /// Records the node's `reply` to a request, and the kind of `error` if the request failed.
     ///
     /// Failed extensions are tolerated for a while, because they are retried, and a warning about a harmless
     /// fault would make cron send mail. Other failures count at once, because the run may be about to exit.
-    pub(crate) fn record_reply(&mut self, operation: Operation, reply: &str, failed: bool, now: Instant) {
+    pub(crate) fn record_reply(
+        &mut self,
+        operation: Operation,
+        reply: &str,
+        error: Option<BackendErrorKind>,
+        now: Instant,
+    ) {
         let (is_extension, is_release) = (operation == Operation::Extend, operation == Operation::Release);
-        // A successful release does not show that a node has recovered, unless a release was what failed. For
-        // example, a server that is out of memory refuses new keys but still deletes them.
-        if is_release && !failed && !self.release_failed {
+        let failed = error.is_some();
+        if is_release && !failed && !self.release_shows_recovery {
             return;
         }
         if !failed {
@@ -102,7 +120,11 @@ impl NodeHealth {
         } else if !is_extension || self.tolerated_until.is_none_or(|until| now >= until) {
             self.failures += 1;
         }
-        self.release_failed = failed && is_release;
+        // A server can accept releases while it refuses other requests, for example if it is out of memory. A
+        // release therefore ends a fault only after a failed release, or after briefly unanswered extensions.
+        let is_tolerated = is_extension && self.failures == 1;
+        let is_unanswered = error == Some(BackendErrorKind::Indeterminate);
+        self.release_shows_recovery = failed && is_release || is_tolerated && is_unanswered;
         self.last_reply = Some(reply.to_owned());
     }
 
@@ -162,23 +184,33 @@ mod tests {
         uptimes.map(|uptime| {
             let mut node = NodeHealth::default();
             node.record_uptime(Duration::from_secs(uptime), MAX_TTL, now);
-            node.record_reply(Operation::Acquire, "granted", false, now);
+            node.record_reply(Operation::Acquire, "granted", None, now);
             node
         })
     }
 
     fn fail(node: &mut NodeHealth) {
         for _ in 0..FAILURE_THRESHOLD {
-            node.record_reply(Operation::Acquire, "connection failed", true, Instant::now());
+            node.record_reply(
+                Operation::Acquire,
+                "connection failed",
+                Some(BackendErrorKind::Indeterminate),
+                Instant::now(),
+            );
         }
     }
 
     /// Returns a node's health after `requests`, with a TTL of 30 s. Each entry has the time in seconds, the
-    /// kind of request, and the reply, which is "ok" unless the request failed.
+    /// kind of request, and the reply, which is "ok", "rejected" or "down".
     fn after(requests: &[(u64, Operation, &str)]) -> NodeHealth {
         let (mut node, start) = (NodeHealth::new("node", Duration::from_secs(30)), Instant::now());
         for &(seconds, operation, reply) in requests {
-            node.record_reply(operation, reply, reply != "ok", start + Duration::from_secs(seconds));
+            let error = match reply {
+                "ok" => None,
+                "rejected" => Some(BackendErrorKind::Rejected),
+                _ => Some(BackendErrorKind::Indeterminate),
+            };
+            node.record_reply(operation, reply, error, start + Duration::from_secs(seconds));
         }
         node
     }
@@ -220,6 +252,30 @@ mod tests {
                 assert!(is_failing(requests), "{requests:?}");
             }
         }
+    }
+
+    /// When the run exits, a single failure is enough for a warning.
+    #[test]
+    fn release_clears_only_extensions_that_were_briefly_unanswered() {
+        let warns_at_exit = |failures: &[_]| {
+            after(&[failures, &[(11, Operation::Release, "ok")]].concat()).fault(1).is_some()
+        };
+        assert!(!warns_at_exit(&[0, 0, 9].map(failed_extension)));
+        assert!(warns_at_exit(&[0, 10].map(failed_extension)));
+        assert!(warns_at_exit(&[(0, Operation::Extend, "rejected")]));
+        assert!(warns_at_exit(&[(0, Operation::Acquire, "down")]));
+    }
+
+    #[test]
+    fn tolerated_node_neither_begins_nor_ends_an_outage() {
+        let now = Instant::now();
+        let mut nodes =
+            [after(&[0, 10].map(failed_extension)), after(&[7, 10].map(failed_extension)), after(&[])];
+        for state in [Quorum::Available, Quorum::Outage] {
+            assert_eq!(state.next(&nodes, true, now), state);
+        }
+        nodes[1].record_reply(Operation::Extend, "ok", None, now);
+        assert_eq!(Quorum::Outage.next(&nodes, true, now), Quorum::Available);
     }
 
     #[test]

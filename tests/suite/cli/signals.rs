@@ -8,11 +8,10 @@ use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::{Signal, kill_process_group};
 
 use crate::cli::process::{
-    CommandLine, in_parallel, is_extended, is_extended_for, is_released, is_removed_soon, is_running, soon,
-    state_of,
+    CommandLine, in_parallel, is_extended_for, is_released, is_removed_soon, is_running, soon, state_of,
 };
 
-/// The grace period at a TTL of 9 s. After a forwarded signal, a job may keep its lock for longer than this.
+/// The longest grace period at a TTL of 9 s. Extensions must continue beyond it while the job is running.
 const GRACE: Duration = Duration::from_secs(3);
 
 #[test]
@@ -241,7 +240,7 @@ fn lock_is_held_until_an_unkillable_process_exits_in_own_pid_namespace() {
     process.wait_for("up");
     let reported = soon(|| process.err().contains("holding the lock on x until it exits"));
     assert!(reported, "this test requires root, and unshare and setpriv from util-linux: {}", process.err());
-    assert!(is_extended(&servers[0]), "{}", process.err());
+    assert!(is_extended_for(&servers[0], GRACE), "{}", process.err());
     fs::write(process.path("go"), "").unwrap();
     let ended = process.wait();
     assert!(ended.code == 124 && !ended.err.contains("without the lock"), "{}", ended.err);

@@ -6,6 +6,7 @@
 use std::{
     fs::File,
     io::{Read, Write},
+    time::Duration,
 };
 
 use redlock_tests::harness::server::Server;
@@ -16,7 +17,7 @@ use rustix::{
 };
 
 use crate::cli::process::{
-    CommandLine, Process, is_extended, is_released, is_running, send_signal, soon, state_of,
+    CommandLine, Process, is_extended_for, is_released, is_running, send_signal, soon, state_of,
 };
 
 /// A wrapper script that runs `redlock` in a background process group, as an interactive shell does for `&`.
@@ -99,7 +100,7 @@ fn command_suspended_by_sigstop_keeps_the_lock() {
     let mut terminal = Terminal::start(CommandLine::new(&servers, "run --ttl 9s x").script(script));
     let command = terminal.process.wait_for("up");
     assert!(soon(|| state_of(&command).starts_with('T')));
-    assert!(is_extended(&servers[0]), "{}", terminal.process.err());
+    assert!(is_extended_for(&servers[0], Duration::from_secs(3)), "{}", terminal.process.err());
     send_signal(&command, Signal::CONT);
     assert_eq!(terminal.process.wait().code, 6);
 }
