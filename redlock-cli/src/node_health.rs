@@ -19,8 +19,8 @@ pub(crate) enum Quorum {
 }
 
 impl Quorum {
-    /// Returns the state that follows `self`. For a held lock, an outage ends only once the last request has
-    /// succeeded on a quorum, because a node whose fault is tolerated may still be down.
+    /// Returns the quorum's state at `now`, given that `self` was last reported. For a held lock, an outage
+    /// lasts until a quorum of the nodes has no failures, because a node with a tolerated fault may be down.
     pub(crate) fn next(self, nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
         let has_recovered = nodes.iter().filter(|node| node.failures == 0).count() > nodes.len() / 2;
         if self == Self::Outage && is_acquired && !has_recovered {
@@ -82,7 +82,7 @@ pub(crate) struct NodeHealth {
     /// The number of consecutive failed requests. Extensions that fail before `tolerated_until` count as one
     /// failure in total.
     failures: usize,
-    /// Whether a successful release would show that the node has recovered from those failures.
+    /// Whether a successful release would show that the node has recovered from its latest failure.
     release_shows_recovery: bool,
     /// The reason why the lock manager does not count this node's vote even though the node replies. This
     /// happens when two nodes point to the same server.
@@ -121,10 +121,10 @@ impl NodeHealth {
             self.failures += 1;
         }
         // A server can accept releases while it refuses other requests, for example if it is out of memory. A
-        // release therefore ends a fault only after a failed release, or after briefly unanswered extensions.
+        // successful release therefore clears only a failed release, or a tolerated fault that is temporary.
         let is_tolerated = is_extension && self.failures == 1;
-        let is_unanswered = error == Some(BackendErrorKind::Indeterminate);
-        self.release_shows_recovery = failed && is_release || is_tolerated && is_unanswered;
+        let is_temporary = error != Some(BackendErrorKind::Rejected);
+        self.release_shows_recovery = failed && is_release || is_tolerated && is_temporary;
         self.last_reply = Some(reply.to_owned());
     }
 
@@ -201,12 +201,13 @@ mod tests {
     }
 
     /// Returns a node's health after `requests`, with a TTL of 30 s. Each entry has the time in seconds, the
-    /// kind of request, and the reply, which is "ok", "rejected" or "down".
+    /// kind of request, and the reply, which is "ok", "loading", "rejected" or "down".
     fn after(requests: &[(u64, Operation, &str)]) -> NodeHealth {
         let (mut node, start) = (NodeHealth::new("node", Duration::from_secs(30)), Instant::now());
         for &(seconds, operation, reply) in requests {
             let error = match reply {
                 "ok" => None,
+                "loading" => Some(BackendErrorKind::Transient),
                 "rejected" => Some(BackendErrorKind::Rejected),
                 _ => Some(BackendErrorKind::Indeterminate),
             };
@@ -256,11 +257,12 @@ mod tests {
 
     /// When the run exits, a single failure is enough for a warning.
     #[test]
-    fn release_clears_only_extensions_that_were_briefly_unanswered() {
+    fn release_clears_a_tolerated_fault_unless_the_extension_was_rejected() {
         let warns_at_exit = |failures: &[_]| {
             after(&[failures, &[(11, Operation::Release, "ok")]].concat()).fault(1).is_some()
         };
         assert!(!warns_at_exit(&[0, 0, 9].map(failed_extension)));
+        assert!(!warns_at_exit(&[(0, Operation::Extend, "loading")]));
         assert!(warns_at_exit(&[0, 10].map(failed_extension)));
         assert!(warns_at_exit(&[(0, Operation::Extend, "rejected")]));
         assert!(warns_at_exit(&[(0, Operation::Acquire, "down")]));
