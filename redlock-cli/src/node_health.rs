@@ -19,8 +19,8 @@ pub(crate) enum Quorum {
 }
 
 impl Quorum {
-    /// Returns the quorum's state at `now`, given that `self` was last reported. For a held lock, an outage
-    /// lasts until a quorum of the nodes has no failures, because a node with a tolerated fault may be down.
+    /// Returns the quorum's state at `now`. `self` is the last reported state. For a held lock, an outage
+    /// lasts until a quorum replies successfully again, because a node with a tolerated fault may be down.
     pub(crate) fn next(self, nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
         let has_recovered = nodes.iter().filter(|node| node.failures == 0).count() > nodes.len() / 2;
         if self == Self::Outage && is_acquired && !has_recovered {
@@ -120,8 +120,8 @@ impl NodeHealth {
         } else if !is_extension || self.tolerated_until.is_none_or(|until| now >= until) {
             self.failures += 1;
         }
-        // A server can accept releases while it refuses other requests, for example if it is out of memory. A
-        // successful release therefore clears only a failed release, or a tolerated fault that is temporary.
+        // A server that is out of memory refuses new keys but still deletes them. A successful release
+        // therefore clears only a failed release, or tolerated extensions that were not `Rejected`.
         let is_tolerated = is_extension && self.failures == 1;
         let is_temporary = error != Some(BackendErrorKind::Rejected);
         self.release_shows_recovery = failed && is_release || is_tolerated && is_temporary;
