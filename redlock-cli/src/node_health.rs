@@ -19,22 +19,15 @@ pub(crate) enum Quorum {
 }
 
 impl Quorum {
-    /// Returns the quorum's state at `now`. `self` is the last reported state. For a held lock, an outage
-    /// lasts until a quorum replies successfully again, because a node with a tolerated fault may be down.
+    /// Returns the quorum's state at `now`. `self` is the last reported state.
+    ///
+    /// The restart guard matters only until the lock is acquired, because a node under the guard can still
+    /// renew its vote for a held lock.
     pub(crate) fn next(self, nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
-        let has_recovered = nodes.iter().filter(|node| node.failures == 0).count() > nodes.len() / 2;
-        if self == Self::Outage && is_acquired && !has_recovered {
-            self
-        } else {
-            Self::of(nodes, is_acquired, now)
-        }
-    }
-
-    /// Returns the state of the quorum at `now`. The restart guard matters only until the lock is acquired,
-    /// because a node under the guard can still renew its vote for a held lock.
-    fn of(nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
+        // A node with a tolerated fault may be down, so it must not help to end an outage.
+        let threshold = if is_acquired && self == Self::Outage { 1 } else { FAILURE_THRESHOLD };
         let quorum = nodes.len() / 2 + 1;
-        let working = || nodes.iter().filter(|node| node.failures < FAILURE_THRESHOLD);
+        let working = || nodes.iter().filter(|node| node.failures < threshold);
         if working().count() < quorum {
             Self::Outage
         } else if !is_acquired && working().filter(|node| !node.is_guarded(now)).count() < quorum {
@@ -294,7 +287,7 @@ mod tests {
     fn quorum_is_guarded_until_a_majority_has_run_for_max_ttl() {
         let start = Instant::now();
         let nodes = nodes([0, 20, 600], start);
-        let after = |seconds| Quorum::of(&nodes, false, start + Duration::from_secs(seconds));
+        let after = |seconds| Quorum::Available.next(&nodes, false, start + Duration::from_secs(seconds));
         assert_eq!([after(0), after(39), after(40)], [Quorum::Guarded, Quorum::Guarded, Quorum::Available]);
     }
 
@@ -302,11 +295,11 @@ mod tests {
     fn guard_that_ended_since_the_last_reply_raises_no_alarm_when_another_node_fails() {
         let start = Instant::now();
         let mut nodes = nodes([0, 600, 600], start);
-        assert_eq!(Quorum::of(&nodes, false, start), Quorum::Available);
+        assert_eq!(Quorum::Available.next(&nodes, false, start), Quorum::Available);
         fail(&mut nodes[1]);
-        assert_eq!(Quorum::of(&nodes, false, start + MAX_TTL), Quorum::Available);
+        assert_eq!(Quorum::Available.next(&nodes, false, start + MAX_TTL), Quorum::Available);
         // If the second node fails while the first is still under the guard, no quorum remains.
-        assert_eq!(Quorum::of(&nodes, false, start + MAX_TTL / 2), Quorum::Guarded);
+        assert_eq!(Quorum::Available.next(&nodes, false, start + MAX_TTL / 2), Quorum::Guarded);
     }
 
     #[test]
@@ -314,16 +307,16 @@ mod tests {
         let now = Instant::now();
         let mut nodes = nodes([0, 0, 0], now);
         fail(&mut nodes[0]);
-        assert_eq!(Quorum::of(&nodes, false, now), Quorum::Guarded);
+        assert_eq!(Quorum::Available.next(&nodes, false, now), Quorum::Guarded);
         fail(&mut nodes[1]);
-        assert_eq!(Quorum::of(&nodes, false, now), Quorum::Outage);
-        assert_eq!(Quorum::of(&nodes, true, now), Quorum::Outage);
+        assert_eq!(Quorum::Available.next(&nodes, false, now), Quorum::Outage);
+        assert_eq!(Quorum::Available.next(&nodes, true, now), Quorum::Outage);
     }
 
     #[test]
     fn guarded_nodes_count_once_the_lock_is_acquired() {
         let now = Instant::now();
-        assert_eq!(Quorum::of(&nodes([0, 0, 0], now), true, now), Quorum::Available);
+        assert_eq!(Quorum::Available.next(&nodes([0, 0, 0], now), true, now), Quorum::Available);
     }
 
     #[test]
