@@ -1,38 +1,21 @@
 //! Tests how often `redlock run` extends its lock, and which faults it reports while its job keeps running.
 //! `in_memory::eager_extensions` tests how long an outage a job can survive.
 
-use std::fs;
-
 use redlock_tests::harness::{
     proxy::{AfterDrop, Proxy},
     server::Server,
 };
 
-use crate::cli::process::{CommandLine, Process, in_parallel, is_extended, soon};
-
-/// Starts a job that runs until `finish` is called.
-fn start(line: CommandLine) -> Process {
-    let mut process = line.script("echo up >up; while [ ! -e go ]; do sleep 0.1; done").start();
-    process.wait_for("up");
-    process
-}
-
-/// Lets the job end, checks that the run succeeds, and returns its messages.
-fn finish(process: Process) -> String {
-    fs::write(process.path("go"), "").unwrap();
-    let ended = process.finish();
-    assert_eq!(ended.code, 0, "{}", ended.full_err);
-    ended.full_err
-}
+use crate::cli::process::{CommandLine, in_parallel, is_extended, soon};
 
 /// With this TTL, the library's schedule would not extend the lock before `is_extended` gives up.
 #[test]
 fn lock_is_extended_before_a_third_of_the_ttl_has_passed() {
     in_parallel(["", "--at-least 1s"], |options| {
         let servers = Server::start_some(1);
-        let process = start(CommandLine::new(&servers, &format!("run --ttl 100s {options} x")));
+        let process = CommandLine::new(&servers, &format!("run --ttl 100s {options} x")).start_job();
         assert!(is_extended(&servers[0]), "{options}: {}", process.err());
-        finish(process);
+        process.finish_job();
     });
 }
 
@@ -42,7 +25,7 @@ fn brief_fault_causes_no_warning() {
         let server = Server::start();
         let proxy = Proxy::to(&server);
         let line = format!("run --node {} --verbose --no-note --ttl 45s {options} nightly", proxy.url());
-        let process = start(CommandLine::without_nodes(&line));
+        let process = CommandLine::without_nodes(&line).start_job();
         // Make an extension fail twice. For any other kind of request, two failures cause a warning.
         proxy.drop_replies("nightly", 2, AfterDrop::Cut);
         let has_recovered = || {
@@ -50,7 +33,7 @@ fn brief_fault_causes_no_warning() {
             messages.split_once("connection failed").is_some_and(|(_, rest)| rest.contains("extend: granted"))
         };
         assert!(soon(|| proxy.dropped_replies() == 2 && has_recovered()), "{}", process.err());
-        let messages = finish(process);
+        let messages = process.finish_job();
         assert!(!messages.split_once("redlock: locked ").unwrap().1.contains(NO_QUORUM), "{messages}");
     });
 }
@@ -59,12 +42,12 @@ fn brief_fault_causes_no_warning() {
 #[test]
 fn lasting_outage_and_the_recovery_are_reported() {
     let mut servers = [Server::start_durable()];
-    let process = start(CommandLine::new(&servers, "run --wait 20s --ttl 6s --at-least 5m x"));
+    let process = CommandLine::new(&servers, "run --wait 20s --ttl 6s --at-least 5m x").start_job();
     servers[0].kill();
     assert!(soon(|| process.err().contains(NO_QUORUM)), "{}", process.err());
     servers[0].restart();
     assert!(soon(|| process.err().contains("a quorum of servers is available again")), "{}", process.err());
-    finish(process);
+    process.finish_job();
 }
 
 /// The outage prevents `redlock` from shortening the keys' TTL, so they outlast `--at-least`. The warning is
@@ -72,9 +55,9 @@ fn lasting_outage_and_the_recovery_are_reported() {
 #[test]
 fn job_that_ends_in_an_outage_during_the_minimum_hold_warns_at_once() {
     let mut servers = Server::start_some(3);
-    let process = start(CommandLine::new(&servers, "run --no-wait --quiet --ttl 1h --at-least 5m x"));
+    let process = CommandLine::new(&servers, "run --no-wait --quiet --ttl 1h --at-least 5m x").start_job();
     servers.iter_mut().for_each(Server::kill);
-    let messages = finish(process);
+    let messages = process.finish_job();
     assert!(messages.contains(NO_QUORUM), "{messages}");
 }
 

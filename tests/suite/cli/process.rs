@@ -99,6 +99,13 @@ impl CommandLine {
         Process { process, directory: self.directory, start, status: None }
     }
 
+    /// Starts a job that runs until [`Process::finish_job`] is called, and waits until the job is running.
+    pub(crate) fn start_job(self) -> Process {
+        let mut process = self.script("echo up >up; while [ ! -e go ]; do sleep 0.1; done").start();
+        process.wait_for("up");
+        process
+    }
+
     /// Starts `redlock`, and waits until it exits.
     pub(crate) fn finish(self) -> Ended {
         self.start().finish()
@@ -173,6 +180,14 @@ impl Process {
 
     pub(crate) fn finish(mut self) -> Ended {
         self.wait()
+    }
+
+    /// Ends a job from [`CommandLine::start_job`], checks that the run succeeds, and returns its messages.
+    pub(crate) fn finish_job(self) -> String {
+        fs::write(self.path("go"), "").unwrap();
+        let ended = self.finish();
+        assert_eq!(ended.code, 0, "{}", ended.full_err);
+        ended.full_err
     }
 
     pub(crate) fn wait(&mut self) -> Ended {

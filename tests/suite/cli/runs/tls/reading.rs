@@ -48,13 +48,10 @@ impl Setup {
             .wrapped_in(&format!("ln -s \"$FILES\"/* .\n{wrapper}"))
     }
 
-    /// Starts a job that runs until `finish` is called. With this TTL and `--kill-after`, a busy machine has
-    /// several seconds for each reconnection.
+    /// Starts a job that runs until `finish_job` is called. With this TTL and `--kill-after`, a busy machine
+    /// has several seconds for each reconnection.
     fn start_job(&self, wrapper: &str, options: &str) -> Process {
-        let line = self.line(wrapper, &format!("run --ttl 15s --kill-after 1s {options} x"));
-        let mut process = line.script("echo up >up; while [ ! -e go ]; do sleep 0.1; done").start();
-        process.wait_for("up");
-        process
+        self.line(wrapper, &format!("run --ttl 15s --kill-after 1s {options} x")).start_job()
     }
 
     fn close_connections(&self) {
@@ -69,14 +66,6 @@ impl Setup {
         self.close_connections();
         assert!(is_extended(&self.servers[0]), "{}", process.err());
     }
-}
-
-/// Lets the job end, checks that the run succeeds, and returns its messages.
-fn finish(process: Process) -> String {
-    fs::write(process.path("go"), "").unwrap();
-    let ended = process.finish();
-    assert_eq!(ended.code, 0, "{}", ended.err);
-    ended.full_err
 }
 
 fn new_certificates() -> TempDir {
@@ -117,7 +106,7 @@ fn pipes_work_in_run_and_status_and_after_a_reconnection() {
         assert!(soon(status_succeeds), "{options}");
         let process = setup.start_job(wrapper, options);
         setup.assert_reconnects(&process);
-        let messages = finish(process);
+        let messages = process.finish_job();
         assert!(!messages.contains(WARNING), "{options}: {messages}");
     });
 }
@@ -166,7 +155,7 @@ fn job_survives_files_that_become_unusable_and_warns_once() {
         let damaged = Command::new("sh").args(["-ec", damage]).current_dir(&setup.folders[1]).status();
         assert!(damaged.unwrap().success());
         setup.assert_reconnects(&process);
-        let messages = finish(process);
+        let messages = process.finish_job();
         assert!(messages.matches(WARNING).count() == 1 && messages.contains(cause), "{damage}: {messages}");
         assert_hides(&key, &messages);
     });
@@ -184,7 +173,7 @@ fn renewed_certificate_is_kept_after_its_files_are_deleted() {
     setup.assert_reconnects(&process);
     setup.client_files.iter().for_each(|file| fs::remove_file(file).unwrap());
     setup.assert_reconnects(&process);
-    finish(process);
+    process.finish_job();
 }
 
 #[test]
