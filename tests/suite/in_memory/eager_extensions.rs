@@ -102,6 +102,12 @@ fn job_survives_an_outage_of_10_s_except_around_the_end_of_the_minimum_hold(
 }
 
 #[test]
+fn outage_of_about_3_s_can_stop_a_job_in_the_last_ttl_of_the_minimum_hold() {
+    let survives = |start| survives(Fault::Down, start, 3_300, |request| request.min_hold(s(60)));
+    assert!(!(30_000..60_000).step_by(20).all(survives));
+}
+
+#[test]
 fn job_survives_replies_after_2_s_at_every_phase() {
     for start in (0..15_000).step_by(100) {
         assert!(survives(Fault::Slow, start, 60_000, |request| request), "slow after {start} ms");

@@ -177,6 +177,16 @@ fn renewed_certificate_is_kept_after_its_files_are_deleted() {
 }
 
 #[test]
+fn previous_certificate_is_not_used_if_the_servers_refuse_the_new_one() {
+    let (setup, untrusted) = (Setup::new(), new_certificates());
+    let process = setup.start_job(EXEC, REGULAR_FILES);
+    copy(&files(&untrusted)[1..], &setup.client_files[1..]);
+    setup.close_connections();
+    let ended = process.finish();
+    assert!(ended.code == 79 && ended.err.contains("cannot extend the lock"), "{ended:?}");
+}
+
+#[test]
 fn waiting_run_survives_a_certificate_that_is_renewed_before_its_key() {
     let (setup, renewed) = (Setup::new(), new_certificates());
     setup.servers.iter().for_each(|server| server.command::<()>(&["SET", "x", "holder", "EX", "600"]));
