@@ -70,7 +70,8 @@ pub(crate) struct NodeHealth {
     pub(crate) last_reply: Option<String>,
     /// How long consecutive failed extensions count as a single failure.
     tolerance: Duration,
-    /// When the latest fault stops being tolerated, or `None` if it did not begin with a failed extension.
+    /// The time until which the latest fault is tolerated, or `None` if that fault did not begin with a
+    /// failed extension.
     tolerated_until: Option<Instant>,
     /// The number of consecutive failed requests. Extensions that fail before `tolerated_until` count as one
     /// failure in total.
@@ -114,7 +115,8 @@ impl NodeHealth {
             self.failures += 1;
         }
         // A server that is out of memory refuses new keys but still deletes them. A successful release
-        // therefore clears only a failed release, or tolerated extensions that were not `Rejected`.
+        // therefore shows recovery only after a failed release, or after a tolerated extension failure other
+        // than `Rejected`.
         let is_tolerated = is_extension && self.failures == 1;
         let is_temporary = error != Some(BackendErrorKind::Rejected);
         self.release_shows_recovery = failed && is_release || is_tolerated && is_temporary;
