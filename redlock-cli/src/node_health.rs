@@ -114,9 +114,9 @@ impl NodeHealth {
         } else if !is_extension || self.tolerated_until.is_none_or(|until| now >= until) {
             self.failures += 1;
         }
-        // A server that is out of memory refuses new keys but still deletes them. A successful release
-        // therefore shows recovery only after a failed release, or after a tolerated extension failure other
-        // than `Rejected`.
+        // A server can accept releases while it refuses other requests. A successful release therefore
+        // shows recovery only after a failed release, or after a tolerated extension failure other than
+        // `Rejected` (a missing permission is `Rejected`, whereas running out of memory is `Transient`).
         let is_tolerated = is_extension && self.failures == 1;
         let is_temporary = error != Some(BackendErrorKind::Rejected);
         self.release_shows_recovery = failed && is_release || is_tolerated && is_temporary;
