@@ -115,8 +115,9 @@ impl NodeHealth {
             self.failures += 1;
         }
         // A server can accept releases while it refuses other requests. A successful release therefore
-        // shows recovery only after a failed release, or after a tolerated extension failure other than
-        // `Rejected` (a missing permission is `Rejected`, whereas running out of memory is `Transient`).
+        // shows recovery only after a failed release, or after a tolerated extension failure that may be
+        // temporary. Running out of memory (`Transient`) counts as temporary, but a missing permission
+        // (`Rejected`) does not.
         let is_tolerated = is_extension && self.failures == 1;
         let is_temporary = error != Some(BackendErrorKind::Rejected);
         self.release_shows_recovery = failed && is_release || is_tolerated && is_temporary;
