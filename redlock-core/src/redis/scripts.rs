@@ -445,13 +445,15 @@ return 1",
 /// * Reply: 1 if the caller is still a reader of every resource. Otherwise the script changes nothing and
 ///   replies 0.
 ///
-/// The first write is a `PEXPIRE` that changes nothing. A server that is out of memory accepts that command,
-/// and once a script has written, the server accepts its other writes too.
+/// The first write is a `PEXPIRE` with the lock key's remaining TTL. A server that is out of memory accepts
+/// that command, and once a script has written, the server accepts its other writes too. Before Redis 7.2,
+/// time passes inside a script, so that write can postpone the key's expiry. The script therefore always
+/// renews the reader set afterwards, because the set must not expire before the key.
 ///
 /// The module documentation describes the stored values and the common Lua variables. In addition,
 /// `to_extend` holds each resource's state and the reader's new expiry time.
 pub(super) const EXTEND_SHARED: Script = Script {
-    hash: "ac84eaad15c06b66481a2e14e55152ad919c76a8",
+    hash: "885ecc4a0a301178bb6273392354e7a8d1c37842",
     text: "\
 local function digits(number) return string.format('%.0f', number) end
 local n, token, old_token, to_extend = #KEYS / 2, ARGV[1], ARGV[3], {}
@@ -475,10 +477,8 @@ for i, found in ipairs(to_extend) do
   else
     redis.call('ZADD', readers, digits(ends), token)
     if old_token and old_token ~= token then redis.call('ZREM', readers, old_token) end
-    if ends > last then
-      redis.call('SET', key, '(shared)' .. digits(ends), 'PX', digits(ends - now))
-      redis.call('PEXPIRE', readers, digits(ends - now))
-    end
+    if ends > last then redis.call('SET', key, '(shared)' .. digits(ends), 'PX', digits(ends - now)) end
+    redis.call('PEXPIRE', readers, digits(math.max(ends, last) - now))
   end
 end
 return 1",

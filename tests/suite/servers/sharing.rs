@@ -216,3 +216,20 @@ async fn reader_restores_its_key_past_a_waiting_writer() {
         writer.abort();
     }
 }
+
+/// Before Redis 7.2, each extension can postpone the lock key's expiry slightly. The test imitates many such
+/// extensions on any server version, by shortening the reader set.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn extension_renews_the_reader_set_even_if_another_reader_expires_later() {
+    for adapter in ADAPTERS {
+        let server = Server::start();
+        let redlock = adapter.manager([&server]).node_timeout(SOON).build().unwrap();
+        let _long = redlock.lock("index", Duration::from_secs(100)).shared().await.unwrap();
+        let mut short = redlock.lock("index", Duration::from_secs(20)).shared().await.unwrap();
+        server.command::<()>(&["PEXPIRE", "{index}:read-locks", "50000"]);
+        short.extend(Duration::from_secs(20)).await.unwrap();
+        // Read the set first, so that the time between the reads cannot make it look shorter than the key.
+        let [set, key] = ["{index}:read-locks", "index"].map(|key| server.ttl(key).unwrap());
+        assert!(set >= key, "{adapter:?}: the set has {set:?} left, and the key has {key:?}");
+    }
+}
