@@ -574,20 +574,22 @@ return reply",
 /// The script starts a hold-back only on resources that currently have readers. If several writers wait, the
 /// hold-back that ends latest wins. A writer can cancel only a hold-back that stores its own token.
 ///
-/// `sign` is the hold-back key, and `left` is its remaining TTL. A key without an expiry (-1) was not written
-/// by this script, so the script leaves it unchanged.
+/// `sign` is the hold-back key, which stores `mark` followed by the writer's token. The script never changes
+/// a value of any other form, because that value could be another client's lock.
 pub(super) const HOLD_BACK: Script = Script {
-    hash: "23759ce15c0d540a4ac6c017d3d6b6f31363577a",
+    hash: "bce1f7cfea74c450d9185058ffc5380437eb303e",
     text: "\
-local n = #KEYS / 2
+local n, mark = #KEYS / 2, '(waiting)'
 for i = 1, n do
   local sign = KEYS[n + i]
-  local left = redis.call('PTTL', sign)
-  if left == -1 then -- of somebody else
-  elseif ARGV[1] == '0' then
-    if redis.call('GET', sign) == ARGV[2] then redis.call('DEL', sign) end
-  elseif left < tonumber(ARGV[1]) and string.sub(redis.call('GET', KEYS[i]) or '', 1, 8) == '(shared)' then
-    redis.call('SET', sign, ARGV[2], 'PX', ARGV[1])
+  local value = redis.pcall('GET', sign)
+  if ARGV[1] == '0' then
+    if value == mark .. ARGV[2] then redis.call('DEL', sign) end
+  elseif not value or type(value) == 'string' and string.sub(value, 1, #mark) == mark then
+    local has_readers = string.sub(redis.call('GET', KEYS[i]) or '', 1, 8) == '(shared)'
+    if has_readers and redis.call('PTTL', sign) < tonumber(ARGV[1]) then
+      redis.call('SET', sign, mark .. ARGV[2], 'PX', ARGV[1])
+    end
   end
 end
 return 1",

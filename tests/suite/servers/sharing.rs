@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use redlock_core::{Error, Redlock};
+use redlock_core::{
+    Error, Redlock, Resources, Token,
+    node::{Acquire, AcquireReply, HoldBack},
+};
 use redlock_tests::{
     harness::adapter::Adapter,
     harness::server::{ReservedPort, Server, eventually, everywhere},
@@ -217,6 +220,59 @@ async fn reader_restores_its_key_past_a_waiting_writer() {
     }
 }
 
+/// The lock at the marker's key expires before the marker would, which must not make it look like a marker.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiting_writer_leaves_a_lock_at_the_key_of_its_marker_alone() {
+    for adapter in ADAPTERS {
+        let server = Server::start();
+        let (node, names, writer) = (adapter.open(&server.url()), Resources::from("index"), token('a'));
+        let redlock = adapter.manager([&server]).node_timeout(SOON).build().unwrap();
+        let _reader = redlock.lock("index", TTL).shared().await.unwrap();
+        let mut other = redlock.lock("{index}:read-waits", TTL).await.unwrap();
+        // The second request cancels the hold-back.
+        for length in [10 * TTL, Duration::ZERO] {
+            node.hold_back(hold_back(&names, &writer, length)).await.unwrap();
+            other.extend(TTL).await.unwrap_or_else(|error| panic!("{adapter:?}, {length:?}: {error}"));
+            assert!(server.ttl("{index}:read-waits").unwrap() <= TTL, "{adapter:?}, {length:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn longer_marker_replaces_a_shorter_marker() {
+    let server = Server::start();
+    let (node, names) = (Adapter::RedisRs.open(&server.url()), Resources::from("index"));
+    let redlock = Adapter::RedisRs.manager([&server]).node_timeout(SOON).build().unwrap();
+    let _reader = redlock.lock("index", 10 * TTL).shared().await.unwrap();
+    let [first, longest, last] = ['a', 'b', 'c'].map(token);
+    for (writer, length) in [(&first, TTL), (&longest, 4 * TTL), (&last, 2 * TTL), (&first, Duration::ZERO)] {
+        node.hold_back(hold_back(&names, writer, length)).await.unwrap();
+    }
+    assert_eq!(server.get("{index}:read-waits"), Some(format!("(waiting){}", longest.as_str())));
+    assert!(server.ttl("{index}:read-waits").unwrap() > 3 * TTL);
+    node.hold_back(hold_back(&names, &longest, Duration::ZERO)).await.unwrap();
+    assert_eq!(server.get("{index}:read-waits"), None);
+}
+
+/// Writers before 0.7.18 store only their token, which looks like a lock.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unmarked_marker_blocks_new_readers_and_is_not_replaced() {
+    let server = Server::start();
+    let (node, names) = (Adapter::RedisRs.open(&server.url()), Resources::from("index"));
+    let join = async |digit| {
+        let reader = token(digit);
+        let mut request = Acquire::new(&names, &reader, TTL, SOON);
+        request.shared = true;
+        node.acquire(request).await.unwrap()
+    };
+    assert_eq!(join('a').await, AcquireReply::Granted);
+    let old_writer = token('b');
+    server.command::<()>(&["SET", "{index}:read-waits", old_writer.as_str(), "EX", "60"]);
+    assert_eq!(join('c').await, AcquireReply::Refused);
+    node.hold_back(hold_back(&names, &token('d'), 10 * TTL)).await.unwrap();
+    assert_eq!(server.get("{index}:read-waits").as_deref(), Some(old_writer.as_str()));
+}
+
 /// Before Redis 7.2, each extension can postpone the lock key's expiry slightly. The test imitates many such
 /// extensions on any server version, by shortening the reader set.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -232,4 +288,14 @@ async fn extension_renews_the_reader_set_even_if_another_reader_expires_later() 
         let [set, key] = ["{index}:read-locks", "index"].map(|key| server.ttl(key).unwrap());
         assert!(set >= key, "{adapter:?}: the set has {set:?} left, and the key has {key:?}");
     }
+}
+
+fn token(digit: char) -> Token {
+    digit.to_string().repeat(40).parse().unwrap()
+}
+
+fn hold_back<'a>(names: &'a Resources, writer: &'a Token, length: Duration) -> HoldBack<'a> {
+    let mut request = HoldBack::new(names, length, SOON);
+    request.owner = Some(writer);
+    request
 }
