@@ -67,6 +67,7 @@ mod runtimes {
     mod child_process;
     mod exit;
     mod outliving_guard;
+    mod restart_guard;
     mod shutdown;
     mod smol;
     mod thread_end;

@@ -80,6 +80,9 @@ impl<'a> NodeRequest<'a> {
             sent: Sent::now(&node.settings),
             in_flight: node.begin_request(),
         });
+        if let Some(sent) = &mut started.sent {
+            sent.record_poll();
+        }
         let mut admitted = Ok(());
         let polled = catch_unwind(AssertUnwindSafe(|| {
             let polled = started.call.get_or_insert_with(|| request.call(node)).poll(node, cx);

@@ -21,14 +21,26 @@ use crate::{
 #[derive(Clone, Copy)]
 pub(super) struct Sent {
     at: Instant,
-    runtime: RuntimeId,
+    /// The runtime on which the request began, or `None` once it has been polled on another runtime.
+    runtime: Option<RuntimeId>,
 }
 
 impl Sent {
     /// Records that a request is about to be sent. Returns `None`, without reading the clock, if no admission
     /// rule is turned on.
     pub(super) fn now(settings: &Settings) -> Option<Self> {
-        settings.admission.is_needed().then(|| Self { at: settings.now(), runtime: RuntimeId::current() })
+        settings
+            .admission
+            .is_needed()
+            .then(|| Self { at: settings.now(), runtime: Some(RuntimeId::current()) })
+    }
+
+    /// Records that the request is about to be polled. A move cannot be undone, because any poll can send the
+    /// request over the current runtime's connection, for example in a resend or after a wrapper's delay.
+    pub(super) fn record_poll(&mut self) {
+        if self.has_moved() {
+            self.runtime = None;
+        }
     }
 
     /// Checks whether the node's grant of `request` counts as a vote, and records the vote if so.
@@ -76,9 +88,9 @@ impl Sent {
         Ok(())
     }
 
-    /// Returns whether the request is now polled on another async runtime than the one that sent it.
+    /// Returns whether the request is or was polled on another async runtime than the one on which it began.
     fn has_moved(self) -> bool {
-        RuntimeId::current() != self.runtime
+        self.runtime != Some(RuntimeId::current())
     }
 
     /// Returns a lower bound on the uptime that the node's server had when the request was sent.

@@ -4,7 +4,10 @@
 
 use std::{
     future::pending,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
 };
 
 use tokio::{
@@ -26,6 +29,8 @@ type Values<T> = Mutex<Vec<Entry<T>>>;
 struct Entry<T> {
     runtime: Id,
     is_multi_thread: bool,
+    /// Whether a caller outside tokio has borrowed the value.
+    was_lent: bool,
     value: Arc<T>,
     /// The task that removes this entry when the runtime shuts down, or `None` until that task has been
     /// spawned. Dropping the entry aborts the task.
@@ -48,9 +53,10 @@ impl<T: Send + Sync + 'static> RuntimeValues<T> {
             if !may_borrow() {
                 return None;
             }
-            let values = lock(&self.values);
-            let borrowed = values.iter().find(|entry| entry.is_multi_thread);
-            return borrowed.map(|entry| entry.value.clone());
+            let mut values = lock(&self.values);
+            let lender = values.iter_mut().find(|entry| entry.is_multi_thread)?;
+            lender.was_lent = true;
+            return Some(lender.value.clone());
         };
         let id = current.id();
         let value = {
@@ -60,7 +66,13 @@ impl<T: Send + Sync + 'static> RuntimeValues<T> {
             }
             let value = Arc::new(make());
             let is_multi_thread = is_multi_thread(&current);
-            values.push(Entry { runtime: id, is_multi_thread, value: value.clone(), cleanup_task: None });
+            values.push(Entry {
+                runtime: id,
+                is_multi_thread,
+                was_lent: false,
+                value: value.clone(),
+                cleanup_task: None,
+            });
             value
         };
         let guard = RemoveOnDrop { values: Arc::downgrade(&self.values), id };
@@ -98,13 +110,38 @@ impl<T> Drop for RemoveOnDrop<T> {
             let removed = {
                 let mut values = lock(&values);
                 let position = values.iter().position(|entry| entry.runtime == self.id);
-                position.map(|position| values.swap_remove(position))
+                // Keep the order, so that callers outside tokio continue to borrow the same value.
+                let removed = position.map(|position| values.remove(position));
+                if removed.as_ref().is_some_and(|entry| entry.was_lent) {
+                    ENDED_LENDERS.fetch_add(1, SeqCst);
+                }
+                removed
             };
             // Drop the value after unlocking the mutex, because its destructor can run arbitrary code.
             drop(removed);
         }
     }
 }
+
+/// Identifies which value of a `PerRuntime` a caller gets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RuntimeId {
+    /// The caller is on this tokio runtime.
+    Tokio(Id),
+    /// The caller is outside tokio, and may borrow the value of a multi-thread runtime. The number changes
+    /// whenever a borrowed value is removed, because the caller may then borrow another value.
+    Outside(u64),
+}
+
+impl RuntimeId {
+    pub(crate) fn current() -> Self {
+        Handle::try_current()
+            .map_or_else(|_| Self::Outside(ENDED_LENDERS.load(SeqCst)), |runtime| Self::Tokio(runtime.id()))
+    }
+}
+
+/// How many borrowed values have been removed in this process.
+static ENDED_LENDERS: AtomicU64 = AtomicU64::new(0);
 
 fn lock<T>(values: &Values<T>) -> MutexGuard<'_, Vec<Entry<T>>> {
     values.lock().unwrap_or_else(PoisonError::into_inner)
