@@ -386,14 +386,17 @@ return counter",
 /// writer has set the hold-back key, and then reports `(shared)` as the holder. A reader that restores lost
 /// keys is not a new reader, so the hold-back does not apply to it.
 ///
+/// A resource's second reader creates the reader set. If the set's key holds a value of another type, or is
+/// one of the request's lock keys, the script changes nothing and replies with a `WRONGTYPE` error.
+///
 /// The first `if` is a fast path for the most common case, the first reader of a single resource. It has the
 /// same effect as the general code below it.
 ///
 /// The module documentation describes the stored values and the common Lua variables. In addition, `again` is
-/// true if the reader restores its keys, and `to_join` holds the state of each resource that the caller does
-/// not hold yet.
+/// true if the reader restores its keys, `to_join` holds the state of each resource that the caller does not
+/// hold yet, and `new_sets` holds the keys of the reader sets that the script has to create.
 pub(super) const ACQUIRE_SHARED: Script = Script {
-    hash: "d0e1427afcaf596dde1f5214f95ecaafeae4405d",
+    hash: "19e7da2cecb5aaf1770832f9286e0e49fcd76106",
     text: "\
 if #KEYS == 3 and not redis.call('GET', KEYS[1]) and redis.call('PTTL', KEYS[3]) <= 0 then
   redis.call('SET', KEYS[1], '(shared)' .. ARGV[2] .. ',' .. ARGV[1], 'PX', ARGV[2])
@@ -401,7 +404,7 @@ if #KEYS == 3 and not redis.call('GET', KEYS[1]) and redis.call('PTTL', KEYS[3])
 end
 redis.call('SET', KEYS[1], ARGV[1], redis.call('GET', KEYS[1]) and 'NX' or 'XX', 'PX', ARGV[2]) -- Fails on a replica.
 local function digits(number) return string.format('%.0f', number) end
-local n, token, ttl, to_join = #KEYS / 3, ARGV[1], tonumber(ARGV[2]), {}
+local n, token, ttl, to_join, new_sets = #KEYS / 3, ARGV[1], tonumber(ARGV[2]), {}, {}
 local again = ARGV[3] == 'again'
 local prefix = not again and ARGV[3]
 for i = 1, n do
@@ -416,7 +419,14 @@ for i = 1, n do
   if not ends or now >= tonumber(ends) then
     if not again and redis.call('PTTL', KEYS[2 * n + i]) > 0 then return prefix and prefix .. '(shared)' or 0 end
     to_join[i] = {now, last, alone}
+    if alone and alone ~= '' then new_sets[KEYS[n + i]] = true end
   end
+end
+for i = 1, n do
+  if new_sets[KEYS[i]] then
+    return redis.error_reply('WRONGTYPE ' .. KEYS[i] .. ' is both a lock name and the reader set of another name in this call; use a different name')
+  end
+  if new_sets[KEYS[n + i]] then redis.call('ZSCORE', KEYS[n + i], token) end -- Fails if the key has another type.
 end
 for i, found in pairs(to_join) do
   local key, readers, now, last, alone = KEYS[i], KEYS[n + i], found[1], found[2], found[3]
@@ -575,7 +585,8 @@ return reply",
 /// hold-back that ends latest wins. A writer can cancel only a hold-back that stores its own token.
 ///
 /// `sign` is the hold-back key, which stores `mark` followed by the writer's token. The script never changes
-/// a value of any other form, because that value could be another client's lock.
+/// a value of any other form, because that value could be another client's lock. Writers before 0.7.18 store
+/// only their token, so [`ACQUIRE_SHARED`] treats any value with an expiry as a hold-back.
 pub(super) const HOLD_BACK: Script = Script {
     hash: "bce1f7cfea74c450d9185058ffc5380437eb303e",
     text: "\

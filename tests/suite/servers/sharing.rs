@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redlock_core::{
     Error, Redlock, Resources, Token,
-    node::{Acquire, AcquireReply, HoldBack},
+    node::{Acquire, AcquireReply, BackendErrorKind, HoldBack},
 };
 use redlock_tests::{
     harness::adapter::Adapter,
@@ -259,12 +259,7 @@ async fn longer_marker_replaces_a_shorter_marker() {
 async fn unmarked_marker_blocks_new_readers_and_is_not_replaced() {
     let server = Server::start();
     let (node, names) = (Adapter::RedisRs.open(&server.url()), Resources::from("index"));
-    let join = async |digit| {
-        let reader = token(digit);
-        let mut request = Acquire::new(&names, &reader, TTL, SOON);
-        request.shared = true;
-        node.acquire(request).await.unwrap()
-    };
+    let join = async |digit| node.acquire(read(&names, &token(digit))).await.unwrap();
     assert_eq!(join('a').await, AcquireReply::Granted);
     let old_writer = token('b');
     server.command::<()>(&["SET", "{index}:read-waits", old_writer.as_str(), "EX", "60"]);
@@ -290,8 +285,50 @@ async fn extension_renews_the_reader_set_even_if_another_reader_expires_later() 
     }
 }
 
+/// The second reader would create the reader set, and then overwrite the set with the key of its other name.
+/// Without the set, a later reader's release could delete the lock key while the first reader is valid.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reader_cannot_overwrite_a_reader_set_with_another_of_its_names() {
+    for adapter in ADAPTERS {
+        let server = Server::start();
+        let redlock = adapter.manager([&server]).node_timeout(SOON).build().unwrap();
+        let mut first = redlock.lock("index", TTL).shared().await.unwrap();
+        for names in [["index", "{index}:read-locks"], ["{index}:read-locks", "index"]] {
+            let error = redlock.try_lock(names, TTL).shared().await.unwrap_err();
+            assert!(matches!(error, Error::Rejected(_)), "{adapter:?}: {error}");
+            assert!(
+                error.to_string().contains("both a lock name and the reader set"),
+                "{adapter:?}: {error}"
+            );
+        }
+        first.extend(TTL).await.unwrap();
+        first.unlock().await.unwrap();
+        assert_eq!(server.command::<u64>(&["DBSIZE"]), 0, "{adapter:?}");
+    }
+}
+
+/// The test calls the backend directly, because the lock manager's rollback would hide a partial lock.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reader_that_is_rejected_for_one_name_holds_none_of_its_names() {
+    let server = Server::start();
+    let (node, pages) = (Adapter::RedisRs.open(&server.url()), Resources::from("pages"));
+    server.command::<()>(&["SET", "{pages}:read-locks", "precious"]);
+    assert_eq!(node.acquire(read(&pages, &token('a'))).await.unwrap(), AcquireReply::Granted);
+    for names in [["index", "pages"], ["pages", "index"]] {
+        let error = node.acquire(read(&names.into(), &token('b'))).await.unwrap_err();
+        assert_eq!(error.kind(), BackendErrorKind::Rejected, "{error}");
+        assert_eq!(server.get("index"), None, "{names:?}");
+    }
+}
+
 fn token(digit: char) -> Token {
     digit.to_string().repeat(40).parse().unwrap()
+}
+
+fn read<'a>(names: &'a Resources, reader: &'a Token) -> Acquire<'a> {
+    let mut request = Acquire::new(names, reader, TTL, SOON);
+    request.shared = true;
+    request
 }
 
 fn hold_back<'a>(names: &'a Resources, writer: &'a Token, length: Duration) -> HoldBack<'a> {
