@@ -108,6 +108,7 @@ mod servers {
     mod recommended_settings;
     mod replicas;
     mod restart_guard;
+    mod script_model;
     mod sent_commands;
     mod sentinel;
     mod server_info;
