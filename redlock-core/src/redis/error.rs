@@ -324,7 +324,7 @@ const PERMANENT_TEXTS: [&str; 17] = [
     "cluster support disabled",
     // Valkey sends this error if its Lua module is not loaded.
     "could not find scripting engine",
-    // A Cluster of Redis, or of Valkey before version 9, refuses `SELECT` with any database other than 0.
+    // Valkey Clusters before version 9 and all Redis Clusters refuse `SELECT` with any database other than 0.
     "not allowed in cluster mode",
     // `DELEX` sends this error instead of `WRONGTYPE` if the key is not a string.
     "key should be of string type",

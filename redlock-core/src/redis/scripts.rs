@@ -386,8 +386,8 @@ return counter",
 /// writer has set the hold-back key, and then reports `(shared)` as the holder. A reader that restores lost
 /// keys is not a new reader, so the hold-back does not apply to it.
 ///
-/// A resource's second reader creates the reader set. If the set's key holds a value of another type, or is
-/// one of the request's lock keys, the script changes nothing and replies with a `WRONGTYPE` error.
+/// A resource's second reader creates the reader set. If the set's key is one of the request's lock keys, or
+/// holds anything but a sorted set, the script changes nothing and replies with a `WRONGTYPE` error.
 ///
 /// The first `if` is a fast path for the most common case, the first reader of a single resource. It has the
 /// same effect as the general code below it.
@@ -581,12 +581,13 @@ return reply",
 ///   The token is empty for an anonymous writer.
 /// * Reply: always 1.
 ///
-/// The script starts a hold-back only on resources that currently have readers. If several writers wait, the
-/// hold-back that ends latest wins. A writer can cancel only a hold-back that stores its own token.
+/// The script starts a hold-back only on resources that currently have readers. If several writers of 0.7.18
+/// or later wait, the hold-back that ends latest wins. A writer can cancel only a hold-back that stores its
+/// own token.
 ///
-/// `sign` is the hold-back key, which stores `mark` followed by the writer's token. The script never changes
-/// a value of any other form, because that value could be another client's lock. Writers before 0.7.18 store
-/// only their token, so [`ACQUIRE_SHARED`] treats any value with an expiry as a hold-back.
+/// `sign` is the hold-back key, which stores `(waiting)` followed by the writer's token. The script never
+/// changes a value of any other form, because that value could be another client's lock. Writers before
+/// 0.7.18 store only their token, so [`ACQUIRE_SHARED`] treats any value with an expiry as a hold-back.
 pub(super) const HOLD_BACK: Script = Script {
     hash: "bce1f7cfea74c450d9185058ffc5380437eb303e",
     text: "\

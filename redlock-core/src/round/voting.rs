@@ -21,7 +21,7 @@ use crate::{
 #[derive(Clone, Copy)]
 pub(super) struct Sent {
     at: Instant,
-    /// The runtime on which the request began, or `None` once it has been polled on another runtime.
+    /// The `RuntimeId` with which the request began, or `None` once a poll has seen another ID.
     runtime: Option<RuntimeId>,
 }
 
@@ -35,8 +35,9 @@ impl Sent {
             .then(|| Self { at: settings.now(), runtime: Some(RuntimeId::current()) })
     }
 
-    /// Records that the request is about to be polled. A move cannot be undone, because any poll can send the
-    /// request over the current runtime's connection, for example in a resend or after a wrapper's delay.
+    /// Records that the request is about to be polled. A request that has moved to another runtime counts as
+    /// moved even after it returns. Any poll can send the request over the current runtime's connection, for
+    /// example in a resend or after a wrapper's delay.
     pub(super) fn record_poll(&mut self) {
         if self.has_moved() {
             self.runtime = None;
@@ -88,7 +89,8 @@ impl Sent {
         Ok(())
     }
 
-    /// Returns whether the request is or was polled on another async runtime than the one on which it began.
+    /// Returns whether the request may have used another runtime's connection, because its `RuntimeId` has
+    /// changed at some point.
     fn has_moved(self) -> bool {
         self.runtime != Some(RuntimeId::current())
     }

@@ -5,8 +5,8 @@
 //! describes the old server process. The call pauses before and after each request, so that the test can
 //! choose where each step runs.
 //!
-//! When a runtime that has lent a connection ends, guarded calls outside tokio can fail anywhere in the
-//! process. The tests that borrow connections therefore run in child processes.
+//! When a runtime that has lent a connection ends, any call outside tokio in the same process can fail if it
+//! uses the restart guard. The tests that borrow connections therefore run in child processes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,13 +30,14 @@ use super::child_process::in_child_process;
 #[path = "../../../examples/own_backend/client.rs"]
 mod tokio_client;
 
-/// The TTL of all locks, and the `max_ttl`. It is so long that neither a lock nor the guard ends in a test.
+/// The TTL of all locks, and the `max_ttl`. It is so long that no lock expires during a test, and a restarted
+/// server stays under the guard.
 const TTL: Duration = Duration::from_secs(600);
 const SOON: Duration = Duration::from_secs(20);
 const NAME: &str = "job";
 
 #[rstest]
-fn restarted_server_cannot_vote_for_a_call_that_resends_on_another_runtime_and_returns(
+fn guard_holds_if_a_call_resends_on_another_runtime_and_moves_back(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
 ) {
     let mut scene = Scene::new(|server| adapter.open(&server.url()));
@@ -50,7 +51,7 @@ fn restarted_server_cannot_vote_for_a_call_that_resends_on_another_runtime_and_r
 }
 
 #[rstest]
-fn restarted_server_cannot_vote_for_a_call_that_is_delayed_until_it_visits_another_runtime(
+fn guard_holds_if_a_delayed_request_is_sent_on_another_runtime(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
 ) {
     let mut scene = Scene::new(|server| adapter.open(&server.url()));
@@ -63,7 +64,7 @@ fn restarted_server_cannot_vote_for_a_call_that_is_delayed_until_it_visits_anoth
 }
 
 #[test]
-fn restarted_server_cannot_vote_for_a_call_outside_tokio_after_the_lending_runtime_ends() {
+fn guard_holds_outside_tokio_if_the_lending_runtime_ends() {
     in_child_process(|| {
         let mut scene = Scene::new(borrowing_node);
         let [lender, _idle] = [(); 2].map(|()| scene.connect(multi_thread()));
@@ -76,10 +77,10 @@ fn restarted_server_cannot_vote_for_a_call_outside_tokio_after_the_lending_runti
     });
 }
 
-/// A caller outside tokio borrows from the first multi-thread runtime in the node's list. When an earlier
-/// entry is removed, the idle runtime must not take that entry's place.
+/// A caller outside tokio borrows from the first multi-thread runtime in the node's list. Removing an earlier
+/// entry must not move the idle runtime ahead of the lending runtime.
 #[test]
-fn restarted_server_cannot_vote_for_a_call_outside_tokio_after_another_runtime_ends() {
+fn guard_holds_outside_tokio_if_an_unrelated_runtime_ends() {
     in_child_process(|| {
         let mut scene = Scene::new(borrowing_node);
         let [brief, lender, _idle] =
@@ -94,7 +95,7 @@ fn restarted_server_cannot_vote_for_a_call_outside_tokio_after_another_runtime_e
 }
 
 #[test]
-fn call_outside_tokio_succeeds_although_runtimes_that_lent_nothing_end() {
+fn call_outside_tokio_succeeds_if_unrelated_runtimes_end() {
     in_child_process(|| {
         let mut scene = Scene::new(borrowing_node);
         let [earlier, _lender, later] =
@@ -115,7 +116,7 @@ struct Scene {
     redlock: Redlock,
     pauses: Option<mpsc::UnboundedReceiver<Pause>>,
     server: Server,
-    /// The runtime of the other client, and of the background tasks of calls outside tokio.
+    /// The runtime of the client that holds the lock, and of the background tasks of calls outside tokio.
     home: Runtime,
 }
 
@@ -181,7 +182,8 @@ impl Call {
         }
     }
 
-    /// Runs the call until the server has granted the request, but the lock manager has not seen the reply.
+    /// Runs the call until the server has granted the request, and pauses it before the lock manager sees the
+    /// reply.
     async fn run_until_granted(&mut self) {
         assert_eq!([self.step().await, self.step().await], [Step::AboutToSend, Step::Granted]);
     }

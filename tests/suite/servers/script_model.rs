@@ -3,8 +3,8 @@
 //!
 //! `workload` draws the requests, and `request` sends them through `LockBackend`. After each request,
 //! `snapshot` reads all keys, and `model` checks the result. Keys really expire during the test. All bounds
-//! on time come from the server's clock, so a busy machine only leaves more results undecided. The test
-//! continues with further seeds until it has decided enough results of every kind.
+//! on time come from the server's clock, so a busy machine only leaves more replies unchecked. The test
+//! continues with further seeds until it has checked enough replies of every kind.
 
 use std::time::Duration;
 

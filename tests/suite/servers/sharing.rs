@@ -220,9 +220,9 @@ async fn reader_restores_its_key_past_a_waiting_writer() {
     }
 }
 
-/// The lock at the marker's key expires before the marker would, which must not make it look like a marker.
+/// The script must not mistake the lock for a marker, although the lock expires before the new marker would.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn waiting_writer_leaves_a_lock_at_the_key_of_its_marker_alone() {
+async fn waiting_writer_does_not_overwrite_a_lock_at_the_marker_key() {
     for adapter in ADAPTERS {
         let server = Server::start();
         let (node, names, writer) = (adapter.open(&server.url()), Resources::from("index"), token('a'));
@@ -256,7 +256,7 @@ async fn longer_marker_replaces_a_shorter_marker() {
 
 /// Writers before 0.7.18 store only their token, which looks like a lock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unmarked_marker_blocks_new_readers_and_is_not_replaced() {
+async fn old_format_marker_blocks_new_readers_and_is_not_replaced() {
     let server = Server::start();
     let (node, names) = (Adapter::RedisRs.open(&server.url()), Resources::from("index"));
     let join = async |digit| node.acquire(read(&names, &token(digit))).await.unwrap();
@@ -285,8 +285,8 @@ async fn extension_renews_the_reader_set_even_if_another_reader_expires_later() 
     }
 }
 
-/// The second reader would create the reader set, and then overwrite the set with the key of its other name.
-/// Without the set, a later reader's release could delete the lock key while the first reader is valid.
+/// Unless the script rejects it, the second reader creates the reader set, and then overwrites the set by
+/// locking `{index}:read-locks`. A later reader's release could then delete the first reader's lock key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reader_cannot_overwrite_a_reader_set_with_another_of_its_names() {
     for adapter in ADAPTERS {

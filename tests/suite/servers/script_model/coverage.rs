@@ -15,7 +15,8 @@ pub(super) enum Case {
     Refused(Kind),
     /// A lock has expired on one of its keys.
     Expiry,
-    /// A writer waited for readers while its marker's key held a lock or other data with a shorter TTL.
+    /// A writer waited for readers while its marker's key held a lock or other data that expires before the
+    /// marker would.
     OccupiedMarkerKey,
     /// A reader extended or transferred its lock, and another reader still expires later.
     ExtensionBeforeLastReader,
@@ -30,7 +31,8 @@ impl Coverage {
         let granted = KINDS.iter().filter(|(kind, _)| *kind != Kind::StoreData);
         let granted = granted.map(|(kind, _)| (Case::Granted(*kind), 40));
         let refused = REFUSABLE.map(|kind| (Case::Refused(kind), 40));
-        // Only about one in a hundred extensions postpones a key's expiry, so that goal is the highest.
+        // `ExtensionBeforeLastReader` has the highest goal, because few of those extensions postpone the lock
+        // key's expiry by accident.
         let others =
             [(Case::Expiry, 200), (Case::OccupiedMarkerKey, 10), (Case::ExtensionBeforeLastReader, 400)];
         let missed = granted.chain(refused).chain(others).filter_map(|(case, goal)| {

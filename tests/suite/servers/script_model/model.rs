@@ -166,8 +166,8 @@ impl Model {
         Ok(())
     }
 
-    /// Checks that the request has changed only its own keys, and none at all if it had to be atomic and was
-    /// not granted. A side key does not belong to the request while a lock or other data occupies it.
+    /// Checks that the request has changed only its own keys. An atomic request that was not granted must
+    /// change no key. A side key does not belong to the request while a lock or other data occupies it.
     fn check_other_keys_are_unchanged(&self, step: &Step<'_>) -> Result<(), String> {
         let Step { request, reply, before, after, .. } = step;
         let may_change_lock_key = |key| match request.kind {
@@ -369,8 +369,8 @@ fn is_atomic(kind: Kind) -> bool {
     matches!(kind, Acquire | Restore | AcquireFenced | Extend | Raise | Replace | StoreData)
 }
 
-/// Returns whether this value at the marker's key blocks the request of a new reader. Any value that expires
-/// does, because the markers of older writers look like locks.
+/// Returns whether this value at the marker's key blocks the request of a new reader. Any value with an
+/// expiry blocks the request, because the markers of older writers look like locks.
 fn holds_back(marker: Option<&Stored>, request: &Request) -> bool {
     request.kind == Kind::Acquire
         && request.shared

@@ -66,7 +66,7 @@ pub(super) enum Reply {
 impl Request {
     pub(super) async fn send(&self, node: &dyn LockBackend, admin: &mut Connection) -> Reply {
         let (names, token, ttl) = (&self.names, &self.token, Duration::from_millis(self.ttl.into()));
-        // Counters outlast a seed, because fencing tokens stay in order only while the counters exist.
+        // Counters must not expire during a run, because fencing tokens stay in order only while they exist.
         let counter_ttl = self.has_option(0).then_some(Duration::from_secs(100_000));
         let mut acquire = Acquire::new(names, token, ttl, TIMEOUT);
         (acquire.shared, acquire.again) = (self.shared, self.kind == Kind::Restore);
@@ -181,7 +181,7 @@ impl fmt::Display for Request {
         let Self { kind, names, token, old_token, shared, ttl, number } = self;
         write!(f, "{kind:?} {:?}, token {}", names.as_slice(), token.prefix())?;
         if old_token != token {
-            write!(f, " for {}", old_token.prefix())?;
+            write!(f, " replacing {}", old_token.prefix())?;
         }
         write!(f, ", {}TTL {ttl} ms, number {number}", if *shared { "shared, " } else { "" })
     }

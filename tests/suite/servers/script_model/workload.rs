@@ -15,7 +15,7 @@ pub(super) struct Workload {
     /// Whether the TTLs are short enough to pass during the seed.
     has_short_ttls: bool,
     share_of_readers: f64,
-    /// The requests that were granted a lock, without most of the locks that have been given up since.
+    /// The requests that were granted a lock. A request is usually removed once its lock is given up.
     locks: Vec<Request>,
     history: Vec<Request>,
 }
@@ -75,7 +75,8 @@ impl Workload {
                 let name = self.names[1..].choose(&mut self.rng).unwrap();
                 Request { names: name.into(), shared: false, ttl: ttl_or_none, ..new }
             }
-            // Deleting another name could remove a reader set, which breaks the lock's assumptions.
+            // Delete only the first name. Another name could be a reader set, and deleting that set breaks
+            // the safety assumptions.
             Kind::ForceRelease => Request { names: (&self.names[0]).into(), ..new },
             _ => known,
         };
