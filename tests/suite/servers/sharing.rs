@@ -281,7 +281,10 @@ async fn extension_renews_the_reader_set_even_if_another_reader_expires_later() 
         short.extend(Duration::from_secs(20)).await.unwrap();
         // Read the set first, so that the time between the reads cannot make it look shorter than the key.
         let [set, key] = ["{index}:read-locks", "index"].map(|key| server.ttl(key).unwrap());
-        assert!(set >= key, "{adapter:?}: the set has {set:?} left, and the key has {key:?}");
+        assert!(
+            set >= key && set < 2 * key,
+            "{adapter:?}: the set has {set:?} left, and the key has {key:?}"
+        );
     }
 }
 
@@ -314,10 +317,15 @@ async fn reader_that_is_rejected_for_one_name_holds_none_of_its_names() {
     let (node, pages) = (Adapter::RedisRs.open(&server.url()), Resources::from("pages"));
     server.command::<()>(&["SET", "{pages}:read-locks", "precious"]);
     assert_eq!(node.acquire(read(&pages, &token('a'))).await.unwrap(), AcquireReply::Granted);
-    for names in [["index", "pages"], ["pages", "index"]] {
-        let error = node.acquire(read(&names.into(), &token('b'))).await.unwrap_err();
+    for (names, again) in
+        [(["index", "pages"], false), (["pages", "index"], false), (["index", "pages"], true)]
+    {
+        let (names, reader) = (names.into(), token('b'));
+        let mut request = read(&names, &reader);
+        request.again = again;
+        let error = node.acquire(request).await.unwrap_err();
         assert_eq!(error.kind(), BackendErrorKind::Rejected, "{error}");
-        assert_eq!(server.get("index"), None, "{names:?}");
+        assert_eq!(server.get("index"), None, "{request:?}");
     }
 }
 

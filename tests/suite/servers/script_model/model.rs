@@ -115,9 +115,13 @@ impl Model {
     }
 
     /// Returns whether one of the request's keys may be in use for another purpose, which excuses an error.
+    /// The script for a marker or a note must skip an occupied side key instead.
     fn has_collision(&self, Step { request, before, .. }: &Step<'_>) -> bool {
+        let skips_side_keys =
+            matches!(request.kind, Kind::HoldBack | Kind::CancelHoldBack | Kind::Annotate | Kind::RemoveNote);
+        let is_occupied = |key: &String| request.names(key) || self.on(key).next().is_some();
         request.names.iter().filter_map(|name| before.keys.get(name)).any(|stored| !self.is_lock(stored))
-            || request.side_keys().iter().any(|key| request.names(key) || self.on(key).next().is_some())
+            || !skips_side_keys && request.side_keys().iter().any(is_occupied)
     }
 
     fn may_be_blocked(&self, name: &str, Step { request, before, end, .. }: &Step<'_>) -> bool {
