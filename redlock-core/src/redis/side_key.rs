@@ -33,7 +33,8 @@ use std::fmt;
 /// acquire that lock while the counter or note exists. While a client holds a lock on `{a}:fence`, requests
 /// for a fencing token on `a` are rejected. While a client holds a lock on `{a}:note`, notes for `a` are not
 /// written. A lock or other data at `{a}:read-waits` is kept, and blocks new readers of `a` if it has an
-/// expiry. If you store a sorted set at `{a}:read-locks`, the readers of `a` clear it.
+/// expiry. If you store a sorted set at `{a}:read-locks`, the library clears that set when a second reader
+/// of `a` joins.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SideKey<'a> {
     resource: &'a str,

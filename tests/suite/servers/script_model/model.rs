@@ -115,7 +115,7 @@ impl Model {
     }
 
     /// Returns whether one of the request's keys may be in use for another purpose, which excuses an error.
-    /// The script for a marker or a note must skip an occupied side key instead.
+    /// The scripts for markers and notes must skip an occupied side key without an error.
     fn has_collision(&self, Step { request, before, .. }: &Step<'_>) -> bool {
         let skips_side_keys =
             matches!(request.kind, Kind::HoldBack | Kind::CancelHoldBack | Kind::Annotate | Kind::RemoveNote);
