@@ -107,6 +107,12 @@ impl ChildProcess {
         Ok(Self { child, gate, tree, exit: None, stop_signals: Vec::new() })
     }
 
+    /// Wraps a process that a test has started without a gate.
+    #[cfg(test)]
+    pub(crate) fn already_started(child: Child, tree: ProcessTree) -> Self {
+        Self { child, gate: UnixStream::pair().unwrap().0, tree, exit: None, stop_signals: Vec::new() }
+    }
+
     /// Lets the child execute the command, by sending it the standard input of this process and the time at
     /// which the lock expires.
     pub(crate) fn open_gate(&mut self) {
@@ -178,6 +184,17 @@ impl ChildProcess {
     /// Returns whether the command was asked to end or was killed, as opposed to exiting by itself.
     pub(crate) fn was_stopped(&self) -> bool {
         !self.stop_signals.is_empty() || self.exit.is_some_and(|(status, _)| killed_by(status).is_some())
+    }
+
+    /// Returns whether the command has exited by itself and left processes in its group.
+    pub(crate) fn has_left_background_processes(&self) -> bool {
+        let command = self.tree.job.command;
+        if self.exit.is_none() || self.was_stopped() || !command.is_group() {
+            return false;
+        }
+        // Reap first, because a group of zombies still exists.
+        reap_group(command.pid());
+        command.exists()
     }
 
     /// Returns a process or group of the job that is still running after the command was stopped or killed.

@@ -80,6 +80,20 @@ impl Signals {
         let arrival = async { while !self.received.contains(&signal) && self.next().await != signal {} };
         timeout(DELIVERY_TIMEOUT, arrival).await.ok().map(|()| signal)
     }
+
+    /// Waits briefly, and for at most `limit`, for a signal that requests termination. Discards other
+    /// signals.
+    pub(crate) async fn wait_for_termination(&mut self, limit: Duration) -> Option<Signal> {
+        let arrival = async {
+            loop {
+                let signal = self.next().await;
+                if requests_termination(signal) {
+                    return signal;
+                }
+            }
+        };
+        timeout(limit.min(DELIVERY_TIMEOUT), arrival).await.ok()
+    }
 }
 
 /// Terminates this process with `signal`. If that is impossible, for example for PID 1, the result is the
@@ -156,5 +170,5 @@ pub(crate) fn requests_termination(signal: Signal) -> bool {
     ![Signal::USR1, Signal::USR2, Signal::WINCH, Signal::TSTP, Signal::CONT].contains(&signal)
 }
 
-/// How long to wait for this process to receive the same signal that has killed the command.
+/// How long to wait for this process to receive the same signal that has ended the command.
 const DELIVERY_TIMEOUT: Duration = Duration::from_millis(50);
