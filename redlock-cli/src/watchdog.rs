@@ -341,7 +341,9 @@ fn wait_for_trigger(
     if kill_at.is_some() {
         tree.assume_terminated();
     }
-    Some((tree, kill_at.unwrap_or(deadline), reason))
+    // Leave time to suspend the job and scan its processes once more before the lock expires.
+    let latest = valid_until.saturating_sub(grace / 10);
+    Some((tree, kill_at.unwrap_or(deadline.min(latest)), reason))
 }
 
 /// The longest sleep between two readings of the clock. Timers do not advance while the machine is suspended,
@@ -380,6 +382,25 @@ mod tests {
         }
         for line in ["", "valid", "valid x", "done it", "job 0 7 a true", "job -1 7 a true", "member 13"] {
             assert_eq!(Message::read(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn sigkill_is_due_before_the_expiry_if_the_supervisor_hangs_or_is_killed() {
+        let s = Duration::from_secs;
+        for cause in [SUPERVISOR_UNRESPONSIVE, SUPERVISOR_KILLED] {
+            let command = Target::group(12).unwrap();
+            let job = Job { command, start: 7, holder: String::new(), kill_mode: KillMode::Group };
+            let (sender, messages) = channel();
+            let expiry = now() + s(5);
+            sender.send(Message::ValidUntil(expiry)).unwrap();
+            sender.send(Message::Protect(job)).unwrap();
+            if cause == SUPERVISOR_KILLED {
+                drop(sender);
+            }
+            let (_, deadline, reason) =
+                wait_for_trigger(&messages, s(10), None, &Output::new(false)).unwrap();
+            assert_eq!((deadline + s(1), reason), (expiry, Some(cause)));
         }
     }
 }
