@@ -66,6 +66,8 @@ pub(crate) struct ProcessTree {
     pub(crate) members: BTreeSet<ProcessId>,
     /// Whether the command's own process is running.
     command_runs: bool,
+    /// Whether the command's group has ended, after which an unrelated group may get its ID.
+    group_has_ended: bool,
     terminated: Terminated,
     /// Whether the user has been told about SIGKILL, or will be told by another process.
     pub(crate) reported_kill: bool,
@@ -87,6 +89,7 @@ impl ProcessTree {
             members: BTreeSet::new(),
             found: BTreeSet::new(),
             command_runs: true,
+            group_has_ended: false,
             terminated: Terminated::Nothing,
             reported_kill: false,
             output,
@@ -100,13 +103,16 @@ impl ProcessTree {
     /// Reading `/proc` is not atomic. If a process starts a child and exits during one pass, that pass can
     /// miss both. The job therefore counts as ended only if a second pass finds nothing either.
     pub(crate) fn scan(&mut self) {
-        self.read_processes();
+        self.read_processes(|process| !process.is_dead);
         if self.remaining().is_none() {
-            self.read_processes();
+            // A new zombie was running after the first pass began, and may have left a child in its group.
+            let first_pass = self.found.clone();
+            self.read_processes(|process| !process.is_dead || !first_pass.contains(&process.id));
         }
     }
 
-    fn read_processes(&mut self) {
+    /// Reads `/proc` once. `is_active` decides whether a process of the job counts as running.
+    fn read_processes(&mut self, is_active: impl Fn(&Stat) -> bool) {
         let (command, group) = (self.job.command, self.job.command.pid());
         let has_exited = processes::stat(command.pid().as_raw_pid())
             .is_some_and(|process| process.is_dead || process.id.start != self.job.start);
@@ -116,20 +122,29 @@ impl ProcessTree {
             return;
         }
         let all: Vec<_> = processes::all().collect();
+        // Compare the session too, because the command's start time is unknown if `/proc` hid it at first.
+        let is_reused = |process: &Stat| {
+            process.id.pid == group.as_raw_pid()
+                && process.id.start != self.job.start
+                && self.supervisor.is_some_and(|supervisor| supervisor.session != process.session)
+        };
+        self.group_has_ended |= !self.command_runs && (!command.exists() || all.iter().any(is_reused));
         self.found = self.find_job(&all);
         let in_group = || all.iter().filter(|process| process.group == group.as_raw_pid());
         let masks = in_group().filter(|process| !process.is_dead).map(|process| process.ignored);
         let ignored = masks.reduce(|all, mask| all & mask);
         self.ignored = ignored.unwrap_or(0);
+        let is_running = |process: &Stat| self.found.contains(&process.id) && is_active(process);
         // A group of zombies still accepts signals, so only `/proc` can show that all its processes have
         // exited. Do not trust `/proc` if PID 1 is invisible, because it then hides the processes of other
         // users.
         let only_zombies = ignored.is_none() && in_group().next().is_some() && processes::stat(1).is_some();
-        let running = all.iter().filter(|process| !process.is_dead && self.found.contains(&process.id));
-        let others = running.filter(|process| process.group != group.as_raw_pid());
+        let running = all.iter().filter(|process| is_running(process));
+        let others = running.filter(|process| self.group_has_ended || process.group != group.as_raw_pid());
         let others: BTreeSet<_> =
             others.filter_map(|process| self.target_of(process)).map(Target::as_raw).collect();
-        let own = (command.exists() && !only_zombies).then_some(command);
+        let may_run = !only_zombies || in_group().any(is_running);
+        let own = (!self.group_has_ended && command.exists() && may_run).then_some(command);
         self.targets = own.into_iter().chain(others.into_iter().filter_map(Target::from_raw)).collect();
     }
 
@@ -174,7 +189,7 @@ impl ProcessTree {
             let is_adopted = supervisor_exists && process.parent == supervisor.id.pid;
             let in_session = sessions.contains(&process.session);
             if self.members.contains(&process.id)
-                || process.group == self.job.command.pid().as_raw_pid()
+                || !self.group_has_ended && process.group == self.job.command.pid().as_raw_pid()
                 || is_adopted && in_session
                 || in_session
                     && new_parent == Some(process.parent)
@@ -330,6 +345,10 @@ const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for processes to disappear after SIGKILL before giving up on them.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod reuse_tests;
 
 #[cfg(test)]
 mod tests {

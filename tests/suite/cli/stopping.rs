@@ -7,7 +7,7 @@ use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::Signal;
 
 use crate::cli::{
-    process::{helper_of, in_parallel, is_running, soon},
+    process::{CommandLine, helper_of, in_parallel, is_running, soon},
     process_tree::{KillOnDrop, start},
 };
 
@@ -173,5 +173,47 @@ sh -c 'trap "" HUP; trap "sleep 2; echo clean; exit" TERM; echo $$ >other; while
         process.signal(Signal::HUP);
         let ended = process.wait();
         assert_eq!((ended.code, ended.out.as_str()), (code, "clean\n"), "{ending}: {}", ended.err);
+    });
+}
+
+/// Each step of the script starts its successor and exits, so a scan of `/proc` usually sees only zombies.
+/// `timeout` gives the steps another process group. `cat` exits once no step is left.
+#[test]
+fn script_that_keeps_replacing_itself_is_killed() {
+    let wrapper = r#"
+cat >step <<'END'
+trap '' TERM
+[ $1 = 200 ] && echo >up
+if [ -e released ] || [ $1 = 9000 ]; then echo "step $1 survived"; else sh step $(($1 + 1)) & fi
+END
+{ "$@"; echo $? >released; } | cat"#;
+    let servers = Server::start_some(1);
+    for (mode, launcher) in [("group", ""), ("mixed", ""), ("group", "timeout 60")] {
+        let line = CommandLine::new(&servers, &format!("run --kill-after 100ms --kill-mode {mode} x"));
+        let script = format!("mkfifo up; {launcher} sh step 0; read line <up; kill -KILL $$");
+        let mut process = line.wrapped_in(wrapper).script(&script).start();
+        let ended = process.wait();
+        assert_eq!(ended.out, "", "{mode} {launcher}: {}", ended.err);
+        assert_eq!(process.read("released"), "137\n", "{mode} {launcher}: {}", ended.err);
+    }
+}
+
+#[test]
+fn job_is_killed_even_if_standard_error_has_reached_the_file_size_limit() {
+    let wrapper = r#"printf %4096s '' >full; ulimit -c 0; ulimit -f 1; exec "$@" 2>>full"#;
+    in_parallel([(false, 79), (true, 137)], |(by_watchdog, code)| {
+        let servers = Server::start_some(1);
+        let line = CommandLine::new(&servers, "run --kill-after 1s x").with_default_signals();
+        let mut process =
+            line.wrapped_in(wrapper).script("trap '' TERM; echo $$ >up; exec sleep 100").start();
+        let command = KillOnDrop(vec![process.wait_for("up")]);
+        if by_watchdog {
+            process.signal(Signal::KILL);
+        } else {
+            delete_lock(&servers);
+        }
+        assert_eq!(process.wait().code, code);
+        assert!(soon(|| !is_running(&command.0[0])), "by the watchdog: {by_watchdog}");
+        assert_eq!(process.read("full").trim(), "");
     });
 }
