@@ -40,7 +40,7 @@ pub(super) fn simulate_suspension(suspended: Duration) {
 struct SuspendedTime {
     /// The time for which the machine had already been suspended when this value was created.
     at_start: Duration,
-    /// The highest suspended time measured so far, in nanoseconds and excluding `at_start`.
+    /// The highest suspended time counted so far, in nanoseconds and excluding `at_start`.
     highest: AtomicU64,
 }
 
@@ -49,19 +49,18 @@ impl SuspendedTime {
         self.record(suspended_since_boot())
     }
 
-    /// Records a reading from `suspended_since_boot`, and returns the highest suspended time measured so far.
+    /// Records a reading from `suspended_since_boot`, and returns the highest suspended time counted so far.
     /// A single reading can be slightly too low, but never too high. Using the maximum keeps the runtime's
-    /// clock from going backwards.
+    /// clock from going backwards. An increase counts only once it adds up to `MIN_STEP_NANOS`.
     fn record(&self, suspended: Duration) -> Duration {
         let since_start = suspended.saturating_sub(self.at_start);
         let nanos = u64::try_from(since_start.as_nanos()).unwrap_or(u64::MAX);
-        // A new maximum is rare, so check before writing. Writing on every call would invalidate this cache
-        // line on all other cores.
         let highest = self.highest.load(Ordering::Relaxed);
-        if nanos > highest {
-            self.highest.fetch_max(nanos, Ordering::Relaxed);
+        if nanos.saturating_sub(highest) < MIN_STEP_NANOS {
+            return Duration::from_nanos(highest);
         }
-        Duration::from_nanos(highest.max(nanos))
+        self.highest.fetch_max(nanos, Ordering::Relaxed);
+        Duration::from_nanos(nanos)
     }
 }
 
@@ -87,6 +86,10 @@ fn read(clock: ClockId) -> Duration {
     Duration::new(tv_sec.unsigned_abs(), u32::try_from(tv_nsec).unwrap_or(0))
 }
 
+/// The smallest increase that counts as a suspension. Readings vary slightly, and that noise must not move a
+/// paused clock. The total that is ignored stays below 1 ms, which the drift allowance covers.
+const MIN_STEP_NANOS: u64 = 1_000_000;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -100,6 +103,13 @@ mod tests {
         assert_eq!(time.record(seconds(129)), seconds(30));
         assert_eq!(time.record(seconds(7)), seconds(30));
         assert_eq!(time.record(seconds(131)), seconds(31));
+    }
+
+    #[test]
+    fn increases_count_only_once_they_add_up_to_a_millisecond() {
+        let time = SuspendedTime { at_start: Duration::ZERO, highest: AtomicU64::new(0) };
+        let record = |micros| time.record(Duration::from_micros(micros)).as_micros();
+        assert_eq!([1, 999, 1_000, 1_001, 1_999, 2_000].map(record), [0, 0, 1_000, 1_000, 1_000, 2_000]);
     }
 
     #[test]
