@@ -43,7 +43,9 @@
 //! * `n` is the number of resources, and `readers` is the key of a resource's reader set.
 //! * `now` is the current time, and `last` is `END`.
 //! * `alone` is the single reader's lock token, or an empty string if the readers are in the reader set.
-//! * `ends` is the time at which the calling reader's lock expires.
+//! * `ends` is the time at which the calling reader's lock expires. Some scripts set it to 0 if the caller is
+//!   not a reader. They must check for 0 explicitly, because `now` can be negative after the server's clock
+//!   has jumped back.
 //! * `digits` formats a number for a command or a stored value.
 
 /// A Lua script, together with the hash that identifies it in `EVALSHA`.
@@ -463,7 +465,7 @@ return 1",
 /// The module documentation describes the stored values and the common Lua variables. In addition,
 /// `to_extend` holds each resource's state and the reader's new expiry time.
 pub(super) const EXTEND_SHARED: Script = Script {
-    hash: "885ecc4a0a301178bb6273392354e7a8d1c37842",
+    hash: "2cd6b5e636d766c201e266c461c2a0aeddf6a9d4",
     text: "\
 local function digits(number) return string.format('%.0f', number) end
 local n, token, old_token, to_extend = #KEYS / 2, ARGV[1], ARGV[3], {}
@@ -477,7 +479,7 @@ for i = 1, n do
     ends = tonumber(redis.call('ZSCORE', readers, token) or 0)
     if old_token then ends = math.max(ends, tonumber(redis.call('ZSCORE', readers, old_token) or 0)) end
   elseif alone == token or alone == old_token then ends = last end
-  if now >= ends then return 0 end
+  if ends == 0 or now >= ends then return 0 end
   to_extend[i] = {now, last, alone, math.max(ends, now + ARGV[2])}
 end
 for i, found in ipairs(to_extend) do
@@ -503,7 +505,7 @@ return 1",
 ///
 /// The module documentation describes the stored values and the Lua variables.
 pub(super) const SHORTEN_SHARED: Script = Script {
-    hash: "d60f118313f788cf6247f8dd367030cdf2809137",
+    hash: "4126f75d971e3d8fca1bf2ebc5747f349a370f8a",
     text: "\
 local function digits(number) return string.format('%.0f', number) end
 local n, token, reply = #KEYS / 2, ARGV[1], 1
@@ -512,7 +514,7 @@ for i = 1, n do
   local last, alone = string.match(redis.call('GET', key) or '', '^%(shared%)(%d+),?(%x*)$')
   local ends = tonumber(alone == token and last or alone == '' and redis.call('ZSCORE', readers, token) or 0)
   local now = last and last - redis.call('PTTL', key) or 0
-  if now >= ends then reply = 0
+  if ends == 0 or now >= ends then reply = 0
   elseif now + ARGV[2] < ends then
     ends = now + ARGV[2]
     redis.call('PEXPIRE', key, digits(last - now)) -- After this first write, a server that is out of memory allows the others.

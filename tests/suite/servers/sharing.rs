@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redlock_core::{
     Error, Redlock, Resources, Token,
-    node::{Acquire, AcquireReply, BackendErrorKind, HoldBack},
+    node::{Acquire, AcquireReply, BackendErrorKind, Extend, HoldBack, Replace, Shorten},
 };
 use redlock_tests::{
     harness::adapter::Adapter,
@@ -326,6 +326,34 @@ async fn reader_that_is_rejected_for_one_name_holds_none_of_its_names() {
         let error = node.acquire(request).await.unwrap_err();
         assert_eq!(error.kind(), BackendErrorKind::Rejected, "{error}");
         assert_eq!(server.get("index"), None, "{request:?}");
+    }
+}
+
+/// A backward jump of the server's clock lengthens the key's remaining TTL, which `PEXPIRE` imitates.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_reader_can_change_a_shared_lock_after_the_clock_has_jumped_back() {
+    for (adapter, readers) in ADAPTERS.map(|adapter| [(adapter, "a"), (adapter, "ab")]).concat() {
+        let server = Server::start();
+        let (node, names) = (adapter.open(&server.url()), Resources::from("index"));
+        for reader in readers.chars().map(token) {
+            assert_eq!(node.acquire(read(&names, &reader)).await.unwrap(), AcquireReply::Granted);
+        }
+        server.command::<()>(&["PEXPIRE", "index", "3600000"]);
+        let reader_set = ["ZRANGE", "{index}:read-locks", "0", "-1", "WITHSCORES"];
+        let stored = || (server.get("index"), server.command::<Vec<String>>(&reader_set));
+        let before = stored();
+
+        let [reader, stranger, successor] = ['a', 'e', 'f'].map(token);
+        let mut extend = Extend::new(&names, &stranger, TTL, SOON);
+        let mut shorten = Shorten::new(&names, &stranger, SOON, SOON);
+        let mut replace = Replace::new(&names, &stranger, &successor, TTL, SOON);
+        (extend.shared, shorten.shared, replace.shared) = (true, true, true);
+        let replies = [node.extend(extend).await, node.shorten(shorten).await, node.replace(replace).await];
+        assert_eq!(replies.map(Result::unwrap), [AcquireReply::Refused; 3], "{adapter:?}, {readers}");
+        assert_eq!(stored(), before, "{adapter:?}, {readers}");
+
+        extend.token = &reader;
+        assert_eq!(node.extend(extend).await.unwrap(), AcquireReply::Granted, "{adapter:?}, {readers}");
     }
 }
 
