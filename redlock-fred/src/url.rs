@@ -16,8 +16,7 @@ use redlock_core::node_url::{OpenError, Path, Scheme, check};
 /// silently connect in plaintext.
 pub(crate) fn config(url: &str) -> Result<Config, OpenError> {
     check(url, &SCHEMES)?;
-    let scheme = url.trim_start().split(':').next().unwrap_or_default().to_ascii_lowercase();
-    let tls = ["rediss", "valkeys"].iter().any(|encrypted| scheme.starts_with(encrypted));
+    let tls = requires_tls(url);
     #[cfg(feature = "rustls")]
     if tls {
         use fred::rustls::crypto::{CryptoProvider, ring};
@@ -39,6 +38,14 @@ pub(crate) fn config(url: &str) -> Result<Config, OpenError> {
         ));
     }
     Ok(config)
+}
+
+/// Returns whether `url` has a TLS scheme.
+fn requires_tls(url: &str) -> bool {
+    // fred's parser skips leading spaces and control characters.
+    let url = url.trim_start_matches(|c: char| !c.is_ascii_alphabetic());
+    let scheme = url.split(':').next().unwrap_or_default().to_ascii_lowercase();
+    ["rediss", "valkeys"].iter().any(|encrypted| scheme.starts_with(encrypted))
 }
 
 /// Converts fred's error for an invalid URL into an `OpenError` that does not quote the URL.
@@ -164,7 +171,10 @@ mod tests {
 
     #[test]
     fn tls_url_never_falls_back_to_plaintext() {
-        for url in ["rediss://a", "valkeys://a", "REDISS://a", " rediss://a", "rediss-cluster://a:1"] {
+        let urls = ["rediss://a", "valkeys://a", "REDISS://a", "rediss-cluster://a:1"];
+        for url in urls.into_iter().chain([" rediss://a", "\x16rediss://a", " \0 VALKEYS://a"]) {
+            // Check the decision itself, because a build of the whole workspace always enables `rustls`.
+            assert!(requires_tls(url), "{url:?}");
             let config = config(url);
             if cfg!(feature = "rustls") {
                 assert!(config.expect(url).uses_tls(), "{url}");
