@@ -109,14 +109,17 @@ pub(super) async fn several_resources_get_one_number(case: Case<'_>) -> Outcome 
 
 pub(super) async fn a_raise_sets_what_is_lower_and_leaves_what_is_higher(case: Case<'_>) -> Outcome {
     let [a, b] = case.holders();
-    let key = case.name("key");
-    a.acquire_fenced(&key, LONG_TTL, 1_000).await.must_have_counter(1_000)?;
-    for (to, counter) in [(1_010, 1_010), (1_005, 1_010), (1_010, 1_010)] {
-        a.raise(&key, to, None).await.must_have_counter(counter)?;
+    for names in [&[case.name("key")][..], &[case.name("first"), case.name("second")]] {
+        a.acquire_fenced(names, LONG_TTL, 1_000).await.must_have_counter(1_000)?;
+        for (to, counter) in [(1_010, 1_010), (1_005, 1_010), (1_010, 1_010)] {
+            a.raise(names, to, None).await.must_have_counter(counter)?;
+            for name in names {
+                a.acquire_fenced(name, LONG_TTL, 0).await.must_have_counter(counter)?;
+            }
+        }
+        a.release(names).await.must(ReleaseReply::Removed)?;
+        b.acquire_fenced(names, LONG_TTL, 0).await.must_have_counter(1_011)?;
     }
-    a.acquire_fenced(&key, LONG_TTL, 0).await.must_have_counter(1_010)?;
-    a.release(&key).await.must(ReleaseReply::Removed)?;
-    b.acquire_fenced(&key, LONG_TTL, 0).await.must_have_counter(1_011)?;
     Ok(Verdict::Passed)
 }
 
@@ -223,17 +226,26 @@ pub(super) async fn a_counter_lives_for_its_ttl(case: Case<'_>) -> Outcome {
 pub(super) async fn a_raise_keeps_the_counter_alive(case: Case<'_>) -> Outcome {
     let ttl = case.ttl;
     let a = case.holder();
-    let key = case.name("key");
-    let mut last = a.acquire_with_counter_ttl(&key, LONG_TTL, 1_000, ttl).await;
-    last.must_have_counter(1_000)?;
-    for _ in 0..4 {
-        case.sleep(ttl / 2).await;
-        let raised = a.raise_with_counter_ttl(&key, 7, None, ttl).await;
-        if raised.ended_at >= last.expiry_window(ttl).earliest() {
-            return Ok(TOO_SLOW);
+    for names in [&[case.name("key")][..], &[case.name("first"), case.name("second")]] {
+        let mut last = a.acquire_with_counter_ttl(names, LONG_TTL, 1_000, ttl).await;
+        last.must_have_counter(1_000)?;
+        for _ in 0..4 {
+            case.sleep(ttl / 2).await;
+            let raised = a.raise_with_counter_ttl(names, 7, None, ttl).await;
+            if raised.ended_at >= last.expiry_window(ttl).earliest() {
+                return Ok(TOO_SLOW);
+            }
+            raised.must_have_counter(1_000)?;
+            last = raised;
         }
-        raised.must_have_counter(1_000)?;
-        last = raised;
+        // A reply contains only the highest counter, so read each counter separately.
+        for name in names {
+            let read = a.acquire_with_counter_ttl(name, LONG_TTL, 0, ttl).await;
+            if read.ended_at >= last.expiry_window(ttl).earliest() {
+                return Ok(TOO_SLOW);
+            }
+            read.must_have_counter(1_000)?;
+        }
     }
     Ok(Verdict::Passed)
 }
