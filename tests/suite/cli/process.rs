@@ -224,8 +224,9 @@ pub(crate) fn reports_stall(messages: &str, healthy: [&Server; 2]) -> bool {
 }
 
 /// Returns a `ps` listing of all processes and what they are blocked on, to help debug a test that hangs.
+/// The listing omits arguments, because another program's arguments may contain a password.
 fn process_listing() -> String {
-    let columns = "pid,ppid,pgid,sid,stat,wchan:20,pending,ignored,caught,args";
+    let columns = "pid,ppid,pgid,sid,stat,wchan:20,pending,ignored,caught,comm";
     let output = Command::new("ps").args(["-e", "-o", columns]).output();
     output
         .map_or_else(|error| error.to_string(), |output| String::from_utf8_lossy(&output.stdout).into_owned())
