@@ -15,6 +15,7 @@ mod built;
 #[cfg(target_os = "linux")]
 mod cli {
     mod at_least;
+    mod broadcast;
     mod descendants;
     mod force_release;
     mod loss;
