@@ -105,7 +105,7 @@ impl ProcessTree {
     pub(crate) fn scan(&mut self) {
         self.read_processes(|process| !process.is_dead);
         if self.remaining().is_none() {
-            // A new zombie was running after the first pass began, and may have left a child in its group.
+            // A zombie that the first pass missed has just exited, and may have left a child in its group.
             let first_pass = self.found.clone();
             self.read_processes(|process| !process.is_dead || !first_pass.contains(&process.id));
         }
@@ -122,7 +122,8 @@ impl ProcessTree {
             return;
         }
         let all: Vec<_> = processes::all().collect();
-        // Compare the session too, because the command's start time is unknown if `/proc` hid it at first.
+        // A different start time does not prove reuse, because `/proc` may have hidden the command's start
+        // time. Require a different session too.
         let is_reused = |process: &Stat| {
             process.id.pid == group.as_raw_pid()
                 && process.id.start != self.job.start

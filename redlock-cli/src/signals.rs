@@ -81,8 +81,8 @@ impl Signals {
         timeout(DELIVERY_TIMEOUT, arrival).await.ok().map(|()| signal)
     }
 
-    /// Waits briefly, and for at most `limit`, for a signal that requests termination. Discards other
-    /// signals.
+    /// Waits for a request to stop, and discards other signals. Gives up after `limit` or `DELIVERY_TIMEOUT`,
+    /// whichever is shorter.
     pub(crate) async fn wait_for_termination(&mut self, limit: Duration) -> Option<Signal> {
         let arrival = async {
             loop {

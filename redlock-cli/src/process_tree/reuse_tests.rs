@@ -1,5 +1,5 @@
-//! Tests scans after another group has reused the ID of the command's group. Choosing a PID needs privileges,
-//! so the tests start a real process, and then give the job that process's ID.
+//! Tests how a scan handles a reused process group ID. Choosing a PID needs privileges, so the tests start
+//! a real process, and then give the job that process's ID.
 
 use std::{
     os::unix::process::CommandExt,
@@ -57,7 +57,7 @@ fn group_that_reuses_the_id_of_an_ended_group_is_signalled_only_if_it_belongs_to
     assert_eq!(scan(&mut tree), Some(successor.target()));
 }
 
-/// The watchdog scans only when it has to act, so it never sees the ID unused.
+/// The watchdog scans only when it has to act, so the ID may be reused before its first scan.
 #[test]
 fn first_scan_recognizes_a_reused_id_in_another_session() {
     let unrelated = Group::start();

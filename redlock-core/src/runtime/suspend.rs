@@ -51,7 +51,7 @@ impl SuspendedTime {
 
     /// Records a reading from `suspended_since_boot`, and returns the highest suspended time counted so far.
     /// A single reading can be slightly too low, but never too high. Using the maximum keeps the runtime's
-    /// clock from going backwards. An increase counts only once it adds up to `MIN_STEP_NANOS`.
+    /// clock from going backwards. Increases are ignored until they total `MIN_STEP_NANOS`.
     fn record(&self, suspended: Duration) -> Duration {
         let since_start = suspended.saturating_sub(self.at_start);
         let nanos = u64::try_from(since_start.as_nanos()).unwrap_or(u64::MAX);

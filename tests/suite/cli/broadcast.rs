@@ -58,7 +58,7 @@ fn lock_is_held_during_a_cleanup_if_every_process_gets_sigterm() {
     });
 }
 
-/// The test signals only the command, until the command has passed SIGTERM on to its worker.
+/// The test signals the worker and `redlock` only after the command has forwarded SIGTERM.
 #[test]
 fn script_from_the_manual_keeps_the_lock_until_its_worker_has_cleaned_up() {
     let section = paragraphs(include_str!("../../../docs/command-processes.md"), "Kill modes").concat();
