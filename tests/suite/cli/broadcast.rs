@@ -29,6 +29,11 @@ fn start(servers: &[Server], mode: &str, script: &str) -> (Process, String, Stri
     (process, command, worker)
 }
 
+fn script_from_the_manual() -> String {
+    let section = paragraphs(include_str!("../../../docs/command-processes.md"), "Kill modes").concat();
+    inline_code(&section).find(|code| code.contains("./worker")).unwrap().to_owned()
+}
+
 /// Checks that `redlock` forwards its SIGTERM, and releases the lock only after the worker's cleanup.
 fn assert_lock_outlasts_cleanup(servers: &[Server], mut process: Process) {
     assert!(soon(|| process.has_ended() || process.err().contains("forwarding SIGTERM")));
@@ -61,11 +66,9 @@ fn lock_is_held_during_a_cleanup_if_every_process_gets_sigterm() {
 /// The test signals the worker and `redlock` only after the command has forwarded SIGTERM.
 #[test]
 fn script_from_the_manual_keeps_the_lock_until_its_worker_has_cleaned_up() {
-    let section = paragraphs(include_str!("../../../docs/command-processes.md"), "Kill modes").concat();
-    let script = inline_code(&section).find(|code| code.contains("./worker")).unwrap();
     in_parallel(["group", "mixed"], |mode| {
         let servers = Server::start_some(1);
-        let (mut process, command, worker) = start(&servers, mode, script);
+        let (mut process, command, worker) = start(&servers, mode, &script_from_the_manual());
         send_signal(&command, Signal::TERM);
         process.wait_for("cleaning");
         send_signal(&worker, Signal::TERM);
@@ -73,4 +76,13 @@ fn script_from_the_manual_keeps_the_lock_until_its_worker_has_cleaned_up() {
         assert!(is_extended(&servers[0]) && is_running(&command), "{mode}: {}", process.err());
         assert_lock_outlasts_cleanup(&servers, process);
     });
+}
+
+/// A `wait` without an argument returns 0, which would hide the crash from `redlock`.
+#[test]
+fn script_from_the_manual_reports_the_crash_of_its_worker() {
+    let servers = Server::start_some(1);
+    let (process, _, worker) = start(&servers, "group", &script_from_the_manual());
+    send_signal(&worker, Signal::KILL);
+    assert_eq!(process.finish().code, 137);
 }
