@@ -71,6 +71,7 @@ mod runtimes {
     mod restart_guard;
     mod shutdown;
     mod smol;
+    mod spreading;
     mod thread_end;
     mod tokio;
 }
@@ -115,6 +116,7 @@ mod servers {
     mod server_info;
     mod server_list;
     mod sharing;
+    pub(crate) mod spreading;
     mod stopped;
     mod tls;
     mod urls;
@@ -173,6 +175,7 @@ mod in_memory {
     mod slow_replies;
     mod spawned_using;
     mod split_votes;
+    mod spreading;
     mod turns;
     mod using;
     mod waiting;
@@ -203,6 +206,7 @@ mod telemetry {
     mod repeated_prefix;
     #[cfg(target_os = "linux")]
     mod scrapes;
+    mod spreading;
     mod versions;
     mod vote_counts;
 }
