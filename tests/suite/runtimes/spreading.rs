@@ -123,22 +123,25 @@ fn tries_end_with_their_runtime(#[case] ends_after: Option<u64>, #[case] reads: 
     assert!(lock.is_valid());
 }
 
-/// A read on a caller's fred client holds a tokio timer, which panics once its runtime has shut down.
+/// A read on a caller's fred client holds a tokio timer, which panics once its runtime has shut down. The
+/// clients run on a second runtime, so that their connections stay open and the read stays in flight.
 #[test]
 fn read_on_a_callers_fred_client_does_not_panic_when_the_runtime_ends() {
     assert_no_panic(|| {
         let servers = Server::start_some(3);
         servers[2].command::<()>(&["SET", "x", "competitor"]);
+        let clients_runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let connect = |server: &Server| {
+            let client = Client::new(Config::from_url(&server.url()).unwrap(), None, None, None);
+            clients_runtime.block_on(client.init()).unwrap();
+            FredBackend::over(client)
+        };
+        let nodes: Vec<_> = servers.iter().map(connect).collect();
         let tokio = Builder::new_current_thread().enable_all().build().unwrap();
         let (_lock, wait_for_tasks) = tokio.block_on(async {
             let (runtime, wait_for_tasks) = CountsTasks::current();
-            let mut builder = Redlock::builder(runtime).node_timeout(s(20));
-            for server in &servers {
-                let client = Client::new(Config::from_url(&server.url()).unwrap(), None, None, None);
-                client.init().await.unwrap();
-                builder = builder.node(FredBackend::over(client));
-            }
-            let lock = builder.build().unwrap().lock("x", TTL).await.unwrap();
+            let redlock = Redlock::builder(runtime).nodes(nodes).node_timeout(s(20)).build().unwrap();
+            let lock = redlock.lock("x", TTL).await.unwrap();
             servers[0].command::<()>(&["CLIENT", "PAUSE", "600000", "WRITE"]);
             assert!(eventually(s(20), || servers[0].info("clients", "blocked_clients") > 0.0).await);
             (lock, wait_for_tasks)
