@@ -33,7 +33,7 @@ pub struct Acquire<'a> {
     /// which lets the lock manager tell a held lock from a split vote. If readers hold one of the keys and a
     /// writer holds another, the reply should identify the writer.
     pub names_holder: bool,
-    /// Whether the request restores keys that this node has lost, for a lock that the client still holds.
+    /// Whether the client already holds the lock, and is writing keys that this node has lost or refused.
     ///
     /// A reader that restores its keys is not a new reader, so the node admits it even while
     /// [`hold_back`](crate::LockBackend::hold_back) refuses new readers.

@@ -2,10 +2,12 @@
 //! not receive signals sent to the command's process group. These descendants must end with the command. The
 //! exception is a daemon, whose parent has already exited: `redlock` leaves it running and prints its PID.
 
+use std::fs;
+
 use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cli::process::{CommandLine, Process, in_parallel, is_released, is_running, soon};
+use crate::cli::process::{CommandLine, Process, in_parallel, is_extended, is_released, is_running, soon};
 
 /// Scripts that start a descendant in a new session, each with a description. The descendant writes its PID
 /// to the file `other` once it is running. The final `true` stops the shell from calling `exec` on its last
@@ -233,5 +235,26 @@ fn step_that_starts_a_session_just_before_sigkill_is_killed() {
             kill(&step);
         }
         assert!(ended.code == 124 && !has_escaped, "{}", ended.err);
+    });
+}
+
+/// The command leads its process group, so `setsid` has to fork. Only with `-w` does it wait for its child.
+#[test]
+fn command_under_setsid_keeps_the_lock_only_with_the_wait_option() {
+    let script = "exec >/dev/null 2>&1; echo $$ >up; while [ -e up ]; do sleep 0.1; done";
+    in_parallel([&["setsid", "-w"][..], &["setsid"]], |setsid| {
+        let servers = Server::start_some(1);
+        let line = CommandLine::new(&servers, "run x --").arguments(setsid.iter().copied());
+        let mut process = line.arguments(["sh", "-c", script]).start();
+        assert!(soon(|| process.read("up").ends_with('\n')));
+        if setsid.contains(&"-w") {
+            assert!(is_extended(&servers[0]) && !process.has_ended(), "{}", process.err());
+        } else {
+            assert!(soon(|| process.has_ended()) && is_released(&servers, "x"), "{}", process.err());
+        }
+        assert!(is_running(process.read("up").trim()));
+        fs::remove_file(process.path("up")).unwrap();
+        assert_eq!(process.wait().code, 0);
+        assert!(is_released(&servers, "x"));
     });
 }
