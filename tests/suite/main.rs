@@ -116,7 +116,7 @@ mod servers {
     mod server_info;
     mod server_list;
     mod sharing;
-    pub(crate) mod spreading;
+    mod spreading;
     mod stopped;
     mod tls;
     mod urls;

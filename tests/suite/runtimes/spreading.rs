@@ -17,15 +17,13 @@ use redlock_core::{
 };
 use redlock_fred::FredBackend;
 use redlock_tests::harness::{
-    adapter::Adapter,
     ms, s,
-    server::{Server, eventually, everywhere, wait_until},
+    server::{Server, eventually, wait_until},
 };
 use rstest::rstest;
 use tokio::runtime::Builder;
 
 use super::child_process::assert_no_panic;
-use crate::servers::spreading::lock_on_two_servers;
 
 const TTL: Duration = Duration::from_secs(600);
 
@@ -151,12 +149,12 @@ fn read_on_a_callers_fred_client_does_not_panic_when_the_runtime_ends() {
     });
 }
 
-/// The background work of such a caller starts on the library's thread, although no runtime has ended. Only
-/// redis-rs supports calls from outside tokio.
+/// For a caller outside tokio, background work starts on the library's thread, although no runtime has ended.
 #[test]
 fn lock_of_a_caller_outside_tokio_is_spread() {
-    let servers = Server::start_some(3);
-    let (lock, free_third_server) = smol::block_on(lock_on_two_servers(Adapter::RedisRs, &servers));
-    free_third_server();
-    wait_until("all servers have the key", || everywhere(&servers, "x", Some(lock.token().as_str())));
+    let nodes = [(); 3].map(|()| MemoryBackend::new(TokioRuntime::current()));
+    let redlock = Redlock::builder(TokioRuntime::current()).nodes(nodes.clone()).build().unwrap();
+    nodes[0].set("x", "competitor", ms(90));
+    let lock = smol::block_on(redlock.lock("x", TTL).into_future()).unwrap();
+    wait_until("node 0 has the key", || nodes[0].get("x").as_deref() == Some(lock.token().as_str()));
 }

@@ -3,13 +3,7 @@
 //! A real server notifies the waiting clients of every change to a key, including an extension. An in-memory
 //! node notifies them only when the key is free, so it cannot show whether the holder disturbs them.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use redlock_core::{BackendError, Lock, LockBackend, Redlock, TokioRuntime, UnlockOutcome, pass_on_requests};
 use redlock_tests::harness::{
@@ -23,11 +17,10 @@ const TTL: Duration = Duration::from_secs(600);
 /// The timeout for events that must happen eventually. It is generous because the machine may be busy.
 const LONG: Duration = Duration::from_secs(60);
 
-/// A node that sends its first request at once, and all later requests only after the gate has opened.
+/// A node that sends reads and extensions only after the gate has opened.
 #[derive(Debug)]
 struct Gated {
     node: Arc<dyn LockBackend>,
-    requests: AtomicUsize,
     is_open: watch::Receiver<bool>,
 }
 
@@ -38,10 +31,10 @@ impl LockBackend for Gated {
 impl Gated {
     async fn wait_for_gate<T>(
         &self,
-        _: &str,
+        method: &str,
         request: impl Future<Output = Result<T, BackendError>>,
     ) -> Result<T, BackendError> {
-        if self.requests.fetch_add(1, Ordering::Relaxed) > 0 {
+        if matches!(method, "inspect" | "extend") {
             self.is_open.clone().wait_for(|is_open| *is_open).await.unwrap();
         }
         request.await
@@ -49,15 +42,11 @@ impl Gated {
 }
 
 /// Acquires "x" while a competitor's key occupies the third server. The returned function deletes that key.
-/// The holder's further requests wait for that function, so a slow test cannot miss the holder's tries.
-pub(crate) async fn lock_on_two_servers(adapter: Adapter, servers: &[Server]) -> (Lock, impl FnOnce()) {
+/// The holder's first try waits for that function, so a slow test cannot miss all of the tries.
+async fn lock_on_two_servers(adapter: Adapter, servers: &[Server]) -> (Lock, impl FnOnce()) {
     servers[2].command::<()>(&["SET", "x", "competitor"]);
     let (gate, is_open) = watch::channel(false);
-    let gated = |server: &Server| Gated {
-        node: adapter.open(&server.url()),
-        requests: AtomicUsize::new(0),
-        is_open: is_open.clone(),
-    };
+    let gated = |server: &Server| Gated { node: adapter.open(&server.url()), is_open: is_open.clone() };
     let builder = Redlock::builder(TokioRuntime::current()).nodes(servers.iter().map(gated));
     let redlock = builder.node_timeout(LONG).build().unwrap();
     let lock = redlock.lock("x", TTL).await.unwrap();
