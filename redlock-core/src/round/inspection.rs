@@ -1,8 +1,8 @@
 //! Reads the state of keys from several nodes at the same time.
 //!
-//! `Redlock::inspect`, the search of `lock_any` and the explanation of a refusal all read keys this way. Each
-//! of them takes the replies as they arrive, and stops as soon as it knows enough. An inspection casts no
-//! votes and writes nothing, so it needs no cleanup when it is dropped.
+//! `Redlock::inspect`, the search of `lock_any`, the explanation of a refusal and the spreading of a lock all
+//! read keys this way. Each of them takes the replies as they arrive, and stops as soon as it knows enough.
+//! An inspection casts no votes and writes nothing, so it needs no cleanup when it is dropped.
 
 use std::time::Duration;
 
