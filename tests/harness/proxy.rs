@@ -59,6 +59,8 @@ struct Mode {
 struct Traffic {
     drop_rule: Option<DropRule>,
     dropped_replies: usize,
+    /// The proxy stops forwarding at the next request that contains this text.
+    hold_at: Option<&'static str>,
     /// Whether to leave `requests` empty, so that its size does not grow during a long run.
     skip_recording: bool,
     /// Everything that clients have sent, on all connections.
@@ -149,6 +151,11 @@ impl Proxy {
         self.control.mode.send_modify(|mode| mode.held = true);
     }
 
+    /// Stops forwarding, as [`Proxy::hold`] does, just before the next request that contains `word`.
+    pub fn hold_at(&self, word: &'static str) {
+        self.control.traffic().hold_at = Some(word);
+    }
+
     /// Resumes forwarding after [`Proxy::hold`], starting with the data that was held.
     pub fn release(&self) {
         self.control.mode.send_modify(|mode| mode.held = false);
@@ -226,8 +233,12 @@ impl Control {
         if !traffic.skip_recording {
             traffic.requests.extend_from_slice(bytes);
         }
+        let contains = |word: &[u8]| bytes.windows(word.len()).any(|window| window == word);
+        if traffic.hold_at.take_if(|word| contains(word.as_bytes())).is_some() {
+            self.mode.send_modify(|mode| mode.held = true);
+        }
         let drop_rule = traffic.drop_rule.as_mut().filter(|drop_rule| drop_rule.remaining > 0)?;
-        if !bytes.windows(drop_rule.word.len()).any(|window| window == drop_rule.word) {
+        if !contains(&drop_rule.word) {
             return None;
         }
         drop_rule.remaining -= 1;

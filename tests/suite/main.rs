@@ -28,6 +28,7 @@ mod cli {
     mod secrets;
     mod sharing;
     mod signals;
+    mod spreading;
     mod status;
     mod stopping;
     mod terminal;
