@@ -78,6 +78,26 @@ fn script_from_the_manual_keeps_the_lock_until_its_worker_has_cleaned_up() {
     });
 }
 
+/// A second SIGTERM interrupts the trap's first `wait` only if it arrives just before the trap ignores that
+/// signal. The test cannot aim at that moment, so it interrupts the `wait` with SIGUSR1.
+#[test]
+fn script_from_the_manual_waits_again_after_an_interruption() {
+    in_parallel(["+e", "-e"], |option| {
+        let servers = Server::start_some(1);
+        let script = format!("set {option}; trap 'echo >interrupted' USR1; {}", script_from_the_manual());
+        let in_bash = format!("exec bash -c '{}'", script.replace('\'', r"'\''"));
+        let (mut process, command, _) = start(&servers, "group", &in_bash);
+        send_signal(&command, Signal::TERM);
+        process.wait_for("cleaning");
+        assert!(soon(|| state_of(&command) == "S"));
+        send_signal(&command, Signal::USR1);
+        process.wait_for("interrupted");
+        assert!(is_extended(&servers[0]) && is_running(&command), "set {option}: {}", process.err());
+        process.signal(Signal::TERM);
+        assert_lock_outlasts_cleanup(&servers, process);
+    });
+}
+
 /// A `wait` without an argument returns 0, which would hide the crash from `redlock`.
 #[test]
 fn script_from_the_manual_reports_the_crash_of_its_worker() {

@@ -3,9 +3,10 @@
 //! A real server notifies the waiting clients of every change to a key, including an extension. An in-memory
 //! node notifies them only when the key is free, so it cannot show whether the holder disturbs them.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use redlock_core::{BackendError, Lock, LockBackend, Redlock, TokioRuntime, UnlockOutcome, pass_on_requests};
+use redlock_redis_rs::redis::Value;
 use redlock_tests::harness::{
     adapter::Adapter::{self, Fred, RedisRs},
     server::{Server, eventually, everywhere},
@@ -80,4 +81,36 @@ async fn holder_reaches_the_third_server_without_waking_a_waiter(#[values(RedisR
     servers[0].kill();
     lock.extend(TTL).await.unwrap();
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
+}
+
+/// The test checks all three tries, because the first use of any script on a connection is an `EVAL`.
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn try_reads_with_the_documented_command(#[values(RedisRs, Fred)] adapter: Adapter) {
+    let servers = Server::start_some(3);
+    let redlock = adapter.manager(&servers).node_timeout(LONG).build().unwrap();
+    servers[2].command::<()>(&["SET", "x", "competitor"]);
+    let mut monitor = servers[0].monitor();
+    let _lock = redlock.lock("x", TTL).await.unwrap();
+    let page = include_str!("../../../docs/connections.md").replace('\n', " ");
+    for _ in 0..3 {
+        let command = monitor.until(r#"lua] "PTTL" "x""#).pop().unwrap();
+        assert!(page.contains(&format!("reads the keys on the other servers with `{command}`")), "{command}");
+    }
+}
+
+/// Scripts are forbidden only after the grant, because older servers need them to acquire a lock.
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_try_is_denied_if_scripts_are_forbidden(#[values(RedisRs, Fred)] adapter: Adapter) {
+    let servers = Server::start_some(3);
+    let (_lock, free_third_server) = lock_on_two_servers(adapter, &servers).await;
+    servers.iter().for_each(|server| server.command(&["ACL", "SETUSER", "default", "-@scripting"]));
+    free_third_server();
+    let denials = |server: &Server| -> i64 {
+        let log: Vec<HashMap<String, Value>> = server.command(&["ACL", "LOG"]);
+        log.iter().map(|entry| if let Value::Int(count) = entry["count"] { count } else { 0 }).sum()
+    };
+    assert!(eventually(LONG, || servers[..2].iter().all(|server| denials(server) >= 3)).await);
+    assert_eq!(servers[2].get("x"), None);
 }
