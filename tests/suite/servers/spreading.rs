@@ -99,7 +99,7 @@ async fn try_reads_with_the_documented_command(#[values(RedisRs, Fred)] adapter:
     }
 }
 
-/// Scripts are forbidden only after the grant, because older servers need them to acquire a lock.
+/// The test acquires the lock before it forbids scripts, because older servers cannot lock without them.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_try_is_denied_if_scripts_are_forbidden(#[values(RedisRs, Fred)] adapter: Adapter) {

@@ -65,7 +65,8 @@ fn extension_in_flight_sets_the_expiry() {
     });
 }
 
-/// The cancelled extension lengthens the keys but not the validity, so the next extension requests less.
+/// The cancelled extension sets the keys' TTL to 60 s, but leaves the validity unchanged. The next extension
+/// therefore requests only 20 s.
 #[test]
 fn shorter_extension_keeps_the_expiry_of_a_cancelled_extension() {
     Harness::new(3).test(async |harness| {
