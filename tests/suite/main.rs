@@ -72,6 +72,8 @@ mod runtimes {
     mod restart_guard;
     mod shutdown;
     mod smol;
+    // A test in this module pauses tokio's clock, which needs the feature.
+    #[cfg(feature = "telemetry")]
     mod spreading;
     mod thread_end;
     mod tokio;
