@@ -11,8 +11,9 @@ use crate::cli::process::{CommandLine, soon};
 /// A part of the script with which a try reads the keys.
 const READ: &str = "string.sub(value, 1, ARGV[1])";
 
-/// A proxy holds the first try's read until the third server is free, so that a slow test does not miss the
-/// tries. The TTL is so long that no periodic extension can write the key during the test.
+/// A proxy delays the first try's read until the test has deleted the competitor's key. Otherwise, on a slow
+/// machine, all three tries could finish before that deletion. The TTL is so long that no periodic extension
+/// can write the key during the test.
 #[rstest]
 #[case::plain("")]
 #[case::scheduled("--no-wait --at-least 2h --at-most 6h")]

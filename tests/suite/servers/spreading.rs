@@ -83,7 +83,8 @@ async fn holder_reaches_the_third_server_without_waking_a_waiter(#[values(RedisR
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 }
 
-/// The test checks all three tries, because the first use of any script on a connection is an `EVAL`.
+/// The first use of any script on a connection is an `EVAL`, so only the later tries show whether the read
+/// switches to `EVALSHA`.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn try_reads_with_the_documented_command(#[values(RedisRs, Fred)] adapter: Adapter) {

@@ -48,8 +48,8 @@ fn extension_during_the_read_sets_the_expiry() {
     });
 }
 
-/// The extension lasts from 120 to 160 ms, and the try writes at 140 ms. The extension's restore then finds
-/// the key, and does not lengthen it.
+/// The extension lasts from 120 to 160 ms, and the try writes at 140 ms. When the extension then restores the
+/// key on node 2, the key already exists, so its TTL stays unchanged.
 #[test]
 fn extension_in_flight_sets_the_expiry() {
     Harness::new(3).test(async |harness| {
