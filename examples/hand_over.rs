@@ -40,7 +40,10 @@ async fn handle_request(redlock: &Redlock) -> Result<LockParts, Error> {
 async fn work(redlock: &Redlock, message: &LockParts) -> Result<String, Error> {
     let lock = redlock.from_parts(message).await?;
     let done = format!("took over the lock, which is valid for another {:.1?}", lock.remaining());
-    lock.unlock().await?;
+    // Returning this error would make the caller repeat work that is already done.
+    if let Err(error) = lock.unlock().await {
+        eprintln!("the work is done, but the release was not confirmed: {error}");
+    }
     Ok(done)
 }
 
@@ -56,4 +59,23 @@ async fn lock_handed_over_in_a_message_cannot_be_taken_over_twice() {
     );
     assert!(work(&redlock, &message).await.is_ok());
     assert!(matches!(work(&redlock, &message).await, Err(Error::Lost(_))));
+}
+
+#[cfg(test)]
+#[tokio::test(start_paused = true)]
+async fn worker_keeps_its_result_if_the_release_fails() {
+    let runtime = redlock_redis_rs::TokioRuntime::current();
+    let server = redlock_redis_rs::MemoryBackend::new(runtime.clone());
+    let redlock = Redlock::builder(runtime).node(server.clone()).build().unwrap();
+    let message = handle_request(&redlock).await.unwrap();
+
+    // The server fails after the takeover, and before the release arrives.
+    server.delay_requests(Duration::from_millis(10));
+    let outage = async {
+        tokio::time::sleep(Duration::from_millis(15)).await;
+        server.shut_down();
+    };
+    let (result, ()) = tokio::join!(work(&redlock, &message), outage);
+    assert!(result.is_ok(), "{result:?}");
+    assert!(server.get("account:7").is_some(), "the release should have failed");
 }

@@ -27,7 +27,10 @@ async fn main() -> Result<(), Box<dyn StdError>> {
         () = import.lost() => println!("lost the lock, so the import must stop"),
         () = sleep(TTL * 3) => println!("finished after 3 TTLs; lock still valid: {}", import.is_valid()),
     }
-    println!("{:?}", import.unlock().await?);
+    match import.unlock().await {
+        Ok(outcome) => println!("{outcome:?}"),
+        Err(error) => eprintln!("the release was not confirmed: {error}"),
+    }
     Ok(())
 }
 

@@ -8,16 +8,16 @@
 
 use std::{env, error::Error as StdError, time::Duration};
 
-use redlock_redis_rs::{Error, Redlock, UnlockOutcome};
+use redlock_redis_rs::{Error, Redlock};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn StdError>> {
     let redlock = redlock_examples::connect(env::args().skip(1))?;
-    println!("unlocked: {:?}", work(&redlock).await?);
+    work(&redlock).await?;
     Ok(())
 }
 
-async fn work(redlock: &Redlock) -> Result<UnlockOutcome, Error> {
+async fn work(redlock: &Redlock) -> Result<(), Error> {
     let ttl = Duration::from_secs(10);
     let mut lock = redlock.lock("report", ttl).await?;
     println!("locked after {} attempt(s), valid for another {:.1?}", lock.attempts(), lock.remaining());
@@ -32,14 +32,18 @@ async fn work(redlock: &Redlock) -> Result<UnlockOutcome, Error> {
     // A lock expires when its TTL runs out, even if the work is not finished. Check that the lock is still
     // valid right before each step that must not run twice.
     println!("still valid: {}", lock.is_valid());
-    lock.unlock().await
+    match lock.unlock().await {
+        Ok(outcome) => println!("unlocked: {outcome:?}"),
+        Err(error) => eprintln!("the work is done, but the release was not confirmed: {error}"),
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
 async fn lock_excludes_other_calls_until_it_is_released() {
     let redlock = redlock_examples::connect([]).unwrap();
-    assert_eq!(work(&redlock).await.unwrap(), UnlockOutcome::Released);
+    work(&redlock).await.unwrap();
     assert!(
         redlock.try_lock("report", Duration::from_secs(10)).await.is_ok(),
         "the lock should be free again"

@@ -1,8 +1,10 @@
 //! Tests the `paused_writer` example. Two tests run the scenario in memory and compare its timeline with the
-//! expected text. The other tests check the argument parser, and that each store rejects outdated fencing
-//! tokens.
+//! expected text. The other tests check the argument parser, that a failed release does not fail a deposit,
+//! and that each store rejects outdated fencing tokens.
 
 use std::{num::NonZeroU64, sync::Arc};
+
+use redlock_redis_rs::{BackendErrorKind, async_trait};
 
 use super::*;
 use crate::{
@@ -131,4 +133,37 @@ fn arguments_are_parsed_into_server_urls_and_a_postgres_url() {
     assert_eq!(parsed.urls, ["redis://a", "redis://c"]);
     assert!(parse(&["--postgres"]).is_err());
     assert!(parse(&["--help"]).is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn deposits_succeed_even_if_their_releases_fail() {
+    let server = MemoryBackend::new(TokioRuntime::current());
+    let manager = |()| Redlock::builder(TokioRuntime::current()).node(server.clone()).build().unwrap();
+    let mut scenario = new_scenario(&[(); 2].map(manager), &Store::Memory, true).await.unwrap();
+    for client in [&mut scenario.a, &mut scenario.b] {
+        let (account, server) = (client.account.clone(), server.clone());
+        client.account = Arc::new(FaultAfterWrite { account, server });
+    }
+    let ending = scenario.run(&Timeline::begin()).await.unwrap();
+    assert!(ending.fencing_saved_deposit(), "{ending:?}");
+    assert!(server.get(&scenario.resource).is_some(), "the last release should have failed");
+}
+
+/// An account that makes the lock server fail briefly after each successful write.
+struct FaultAfterWrite {
+    account: Arc<dyn Account>,
+    server: MemoryBackend,
+}
+
+#[async_trait]
+impl Account for FaultAfterWrite {
+    async fn read(&self, fence: Option<NonZeroU64>) -> Result<i64, AccountError> {
+        self.account.read(fence).await
+    }
+
+    async fn write(&self, balance: i64, fence: Option<NonZeroU64>) -> Result<(), AccountError> {
+        self.account.write(balance, fence).await?;
+        self.server.fail_next(3, BackendErrorKind::Transient);
+        Ok(())
+    }
 }
