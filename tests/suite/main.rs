@@ -23,6 +23,7 @@ mod cli {
     mod pauses;
     pub(crate) mod process;
     mod process_tree;
+    mod production_crontab;
     mod restart_guard;
     mod runs;
     mod secrets;
@@ -90,6 +91,7 @@ mod servers {
     mod cluster_lanes;
     mod conformance;
     mod conversion;
+    mod database_numbers;
     mod duplicate_servers;
     mod errors;
     mod faults;
@@ -165,6 +167,9 @@ mod in_memory {
     mod panics;
     mod periodic_recipe;
     mod pool_recipe;
+    // These tests pause tokio's clock, which needs the feature.
+    #[cfg(feature = "telemetry")]
+    mod production_service;
     pub(crate) mod queue;
     mod readers_and_writers;
     mod releasing;

@@ -36,11 +36,14 @@ pub(crate) fn inline_code(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// Checks that `page` contains the code between the recipe markers in the test file `source`.
+/// Checks that `page` contains the code between each pair of recipe markers in the test file `source`.
 /// Differences in whitespace do not count.
 pub(crate) fn assert_recipe_is_printed(source: &str, page: &str) {
-    let (_, rest) = source.split_once("// The recipe begins here.").unwrap();
-    let (recipe, _) = rest.split_once("// The recipe ends here.").unwrap();
-    let [page, recipe] = [page, recipe].map(|text| text.split_whitespace().collect::<String>());
-    assert!(page.contains(&recipe), "the recipe on the page differs from the tested code");
+    let compact = |text: &str| text.split_whitespace().collect::<String>();
+    let parts: Vec<&str> = source.split("// The recipe begins here.").skip(1).collect();
+    assert!(!parts.is_empty(), "the test file has no recipe");
+    for part in parts {
+        let (recipe, _) = part.split_once("// The recipe ends here.").unwrap();
+        assert!(compact(page).contains(&compact(recipe)), "the page differs from this tested code: {recipe}");
+    }
 }
