@@ -167,7 +167,7 @@ mod in_memory {
     mod panics;
     mod periodic_recipe;
     mod pool_recipe;
-    // These tests pause tokio's clock, which needs the feature.
+    // These tests pause tokio's clock with `test-util`, which the `telemetry` feature enables.
     #[cfg(feature = "telemetry")]
     mod production_service;
     pub(crate) mod queue;

@@ -12,8 +12,8 @@ fn promises_hold_for_random_workloads(#[values(0, 10, 20)] first_seed: u64) {
     }
 }
 
-/// In each of these seeds, a call's deadline cuts its attempt short. That attempt's keys then block the last
-/// attempt of a second call of the same lock manager, so the second call returns `NoQuorum`.
+/// In each seed, two calls share a lock manager. The first call's deadline cuts its attempt short. The
+/// leftover keys block the second call's last attempt, so that call returns `NoQuorum`.
 #[rstest]
 fn no_quorum_after_a_timed_out_attempt_is_not_a_false_alarm(
     #[values(2_362_625_662_847_676_555, 3_400_800, 3_402_875, 3_404_267)] seed: u64,
