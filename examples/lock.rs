@@ -8,16 +8,19 @@
 
 use std::{env, error::Error as StdError, time::Duration};
 
-use redlock_redis_rs::{Error, Redlock};
+use redlock_redis_rs::{Error, Redlock, UnlockOutcome};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn StdError>> {
     let redlock = redlock_examples::connect(env::args().skip(1))?;
-    work(&redlock).await?;
+    if let Some(outcome) = work(&redlock).await? {
+        println!("unlocked: {outcome:?}");
+    }
     Ok(())
 }
 
-async fn work(redlock: &Redlock) -> Result<(), Error> {
+/// Returns the outcome of the release, or `None` if the release was not confirmed.
+async fn work(redlock: &Redlock) -> Result<Option<UnlockOutcome>, Error> {
     let ttl = Duration::from_secs(10);
     let mut lock = redlock.lock("report", ttl).await?;
     println!("locked after {} attempt(s), valid for another {:.1?}", lock.attempts(), lock.remaining());
@@ -33,17 +36,19 @@ async fn work(redlock: &Redlock) -> Result<(), Error> {
     // valid right before each step that must not run twice.
     println!("still valid: {}", lock.is_valid());
     match lock.unlock().await {
-        Ok(outcome) => println!("unlocked: {outcome:?}"),
-        Err(error) => eprintln!("the work is done, but the release was not confirmed: {error}"),
+        Ok(outcome) => Ok(Some(outcome)),
+        Err(error) => {
+            eprintln!("the work is done, but the release was not confirmed: {error}");
+            Ok(None)
+        }
     }
-    Ok(())
 }
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
 async fn lock_excludes_other_calls_until_it_is_released() {
     let redlock = redlock_examples::connect([]).unwrap();
-    work(&redlock).await.unwrap();
+    assert_eq!(work(&redlock).await.unwrap(), Some(UnlockOutcome::Released));
     assert!(
         redlock.try_lock("report", Duration::from_secs(10)).await.is_ok(),
         "the lock should be free again"
