@@ -15,7 +15,7 @@ fn promises_hold_for_random_workloads(#[values(0, 10, 20)] first_seed: u64) {
 /// In each seed, two calls share a lock manager. The first call's deadline cuts its attempt short. The
 /// leftover keys block the second call's last attempt, so that call returns `NoQuorum`.
 #[rstest]
-fn no_quorum_after_a_timed_out_attempt_is_not_a_false_alarm(
+fn checks_accept_no_quorum_after_a_timed_out_attempt(
     #[values(2_362_625_662_847_676_555, 3_400_800, 3_402_875, 3_404_267)] seed: u64,
 ) {
     let verdict = check(seed);
