@@ -34,6 +34,7 @@ use redlock_tests::{
 };
 
 mod blocking;
+mod late_expiry;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_backend_conforms_on_a_real_clock() {
