@@ -18,6 +18,7 @@ mod cli {
     mod broadcast;
     mod descendants;
     mod force_release;
+    mod gate;
     mod loss;
     mod outages;
     mod pauses;
