@@ -34,6 +34,7 @@ mod cli {
     mod status;
     mod stopping;
     mod terminal;
+    mod timeout;
     mod watchdog;
 }
 
