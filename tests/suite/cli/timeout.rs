@@ -14,7 +14,8 @@ fn surviving_program_is_named_only_after_a_timeout() {
     let ignores_sigterm = r#"trap "" TERM"#;
     let cases = [
         ("", ignores_sigterm, ("timeout", Signal::ALARM), 124, true),
-        ("trap wait TERM", "", ("timeout", Signal::ALARM), 124, false),
+        // timeout(1) signals the shell twice, and the second SIGTERM must not interrupt the shell's `wait`.
+        (r#"trap 'trap "" TERM; wait' TERM"#, "", ("timeout", Signal::ALARM), 124, false),
         ("trap 'exit 0' USR1", "", ("shell", Signal::USR1), 0, true),
         ("trap 'exit 1' USR1", "", ("shell", Signal::USR1), 1, true),
     ];
