@@ -8,9 +8,9 @@ use crate::cli::process::{CommandLine, in_parallel, is_released, is_running, sen
 
 #[test]
 fn surviving_program_is_named_only_after_a_timeout() {
-    // Each case lists the script's first line, the program's first line, a recipient and the signal that the
-    // test sends to it, the exit code, and whether the program survives. SIGALRM makes timeout(1) time out at
-    // once, so no case depends on the machine's speed.
+    // Each case is (script's first line, program's first line, (process to signal, signal), expected exit
+    // code, whether the program survives). SIGALRM makes timeout(1) time out at once, so no case depends on
+    // the machine's speed.
     let ignores_sigterm = r#"trap "" TERM"#;
     let cases = [
         ("", ignores_sigterm, ("timeout", Signal::ALARM), 124, true),

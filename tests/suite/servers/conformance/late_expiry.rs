@@ -27,7 +27,8 @@ async fn watch_check_is_skipped_if_the_server_reports_expiries_late() {
 fn start_without_active_expiry() -> Server {
     let command = ["DEBUG", "SET-ACTIVE-EXPIRE", "0"];
     let mut server = Server::start();
-    // Since Redis 7.0, `DEBUG` needs an option that Redis 6.2 rejects.
+    // Redis 7.0 and later need `--enable-debug-command`, but Redis 6.2 rejects that option, so try without
+    // it first.
     if server.try_command::<()>(&command).is_err() {
         server = Server::start_with(&["--enable-debug-command", "local"]);
         server.command::<()>(&command);
