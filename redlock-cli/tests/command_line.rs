@@ -397,7 +397,7 @@ fn completions_are_generated_for_each_shell() {
         let output = redlock(&["completions", shell]);
         let script = String::from_utf8_lossy(&output.stdout);
         assert_eq!((output.status.code(), output.stderr.as_slice()), (Some(0), &b""[..]), "{shell}");
-        for word in ["status", "kill-after", "conflict-exit-code", "at-least"] {
+        for word in ["status", "kill-after", "conflict-exit-code", "at-least", "orphans"] {
             assert!(script.contains(word), "{word} is not in the script for {shell}:\n{script}");
         }
         assert!(!script.contains("watchdog"), "{shell}:\n{script}");
@@ -455,6 +455,7 @@ fn manual_has_a_page_for_each_subcommand() {
                 ".TH redlock-run 1",
                 "<RESOURCE>... \\-\\- <COMMAND>...",
                 "\\-\\-kill\\-after",
+                "\\-\\-orphans",
                 "\n\\fB124\\fR\n",
             ],
         ),

@@ -20,6 +20,7 @@ mod cli {
     mod force_release;
     mod gate;
     mod loss;
+    mod orphans;
     mod outages;
     mod pauses;
     pub(crate) mod process;

@@ -24,15 +24,15 @@ use crate::cli::process::{
 const IN_BACKGROUND: &str = r#"set -m; "$@" & wait $!"#;
 
 /// A pseudo-terminal with `redlock run` in the foreground and its command in a background process group.
-struct Terminal {
+pub(crate) struct Terminal {
     /// The master side of the pseudo-terminal. Bytes written here act as key presses, and reading returns
     /// what the terminal displays.
     keyboard: File,
-    process: Process,
+    pub(crate) process: Process,
 }
 
 impl Terminal {
-    fn start(line: CommandLine) -> Self {
+    pub(crate) fn start(line: CommandLine) -> Self {
         let keyboard = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
         grantpt(&keyboard).unwrap();
         unlockpt(&keyboard).unwrap();

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use crate::cli::process::{CommandLine, in_parallel, is_released, is_running, send_signal, soon, state_of};
 
 #[test]
-fn surviving_program_is_named_only_after_a_timeout() {
+fn program_is_named_if_it_survives_a_timeout() {
     // Each case is (script's first line, program's first line, (process to signal, signal), expected exit
     // code, whether the program survives). SIGALRM makes timeout(1) time out at once, so no case depends on
     // the machine's speed.
@@ -16,15 +16,13 @@ fn surviving_program_is_named_only_after_a_timeout() {
         ("", ignores_sigterm, ("timeout", Signal::ALARM), 124, true),
         // timeout(1) signals the shell twice, and the second SIGTERM must not interrupt the shell's `wait`.
         (r#"trap 'trap "" TERM; wait' TERM"#, "", ("timeout", Signal::ALARM), 124, false),
-        ("trap 'exit 0' USR1", "", ("shell", Signal::USR1), 0, true),
-        ("trap 'exit 1' USR1", "", ("shell", Signal::USR1), 1, true),
     ];
     let servers = Server::start_some(3);
     in_parallel(cases.into_iter().enumerate(), |(number, case)| {
         let (script_start, program_start, (recipient, signal), code, survives) = case;
         let script = format!(
             "{script_start}
-echo $PPID >timeout; echo $$ >shell
+echo $PPID >timeout
 sh -c '{program_start}
 echo $$ >program; exec sleep 60' &
 wait"
@@ -45,7 +43,7 @@ wait"
             "redlock: these processes have not exited, and may keep running without the lock on {name}: \
              {program}\n"
         );
-        let err = if code == 124 && survives { warning.as_str() } else { "" };
+        let err = if survives { warning.as_str() } else { "" };
         assert_eq!((ended.code, survived, ended.err.as_str()), (code, survives, err), "{case:?}");
         assert!(is_released(&servers, &name), "{case:?}");
     });
