@@ -29,7 +29,8 @@ echo $$ >$name
 while [ -e $name ]; do sleep 0.1 & wait $!; done"#;
 
 /// Creates `worker`, and defines shell functions that start a worker and wait until it is running. Each
-/// function's name is also its worker's name.
+/// function's name is also its worker's name. Unlike `daemon`, `other_session` belongs to the job, because it
+/// keeps a subshell as its parent. The `true` stops that subshell from calling `exec`.
 const PRELUDE: &str = r#"printf %s "$WORKER" >worker; chmod +x worker
 started() { until [ -s $1 ]; do sleep 0.01; done; }
 same_group() { ./worker same_group "$@" & started same_group; }
@@ -37,12 +38,12 @@ other_group() { bash -c "set -m; ./worker other_group $* &"; started other_group
 other_session() { (setsid ./worker other_session "$@"; true) & started other_session; }
 daemon() { setsid ./worker daemon & started daemon; }"#;
 
-const WORKERS: [&str; 3] = ["same_group", "other_group", "other_session"];
+const JOB_WORKERS: [&str; 3] = ["same_group", "other_group", "other_session"];
 const WAITING: &str = "redlock: the command has exited, but these processes are still running: ";
 /// How long `--orphans warn` lets processes run before it names them.
 const WARNING_DELAY: Duration = Duration::from_millis(500);
 
-/// A `redlock run` that takes the lock `x` on a separate server.
+/// A `redlock run` that takes the lock `x` on a server that no other run uses.
 struct Run {
     process: Process,
     servers: Vec<Server>,
@@ -59,7 +60,7 @@ impl Run {
 
     /// Starts `script` with `--orphans wait`, and returns once `redlock` is waiting for the orphans.
     fn start_waiting(options: &str, script: &str) -> Self {
-        let mut run = Self::start(&format!("--orphans wait --verbose --ttl 6s {options}"), script);
+        let mut run = Self::start(&format!("--orphans wait --verbose {options}"), script);
         run.wait_for_message(WAITING);
         run
     }
@@ -126,7 +127,7 @@ fn warn_does_not_suggest_wait_with_foreground() {
 }
 
 #[test]
-fn warn_names_a_program_whose_script_exits_behind_timeout() {
+fn warn_names_an_orphan_of_a_shell_that_timeout_started() {
     in_parallel([0, 1], |code| {
         let servers = Server::start_some(3);
         let script = format!("trap 'exit {code}' USR1; echo $$ >shell; sleep 60 & echo $! >program; wait");
@@ -134,9 +135,10 @@ fn warn_names_a_program_whose_script_exits_behind_timeout() {
         let mut process = line.arguments([script]).start();
         let (program, shell) = (process.wait_for("program"), process.wait_for("shell"));
         assert!(soon(|| fs::read_to_string(format!("/proc/{program}/comm")).unwrap() == "sleep\n"));
+        let start = Instant::now();
         send_signal(&shell, Signal::USR1);
         let ended = process.wait();
-        assert!(is_running(&program), "{ended:?}");
+        assert!(is_running(&program) && start.elapsed() >= WARNING_DELAY, "{ended:?}");
         send_signal(&program, Signal::KILL);
         assert_eq!((ended.code, ended.err), (code, warning(&program, "sleep")));
         assert!(is_released(&servers, "x"));
@@ -145,18 +147,20 @@ fn warn_names_a_program_whose_script_exits_behind_timeout() {
 
 #[test]
 fn warn_holds_the_lock_for_a_program_that_exits_soon() {
-    let mut run = Run::start("--verbose", "same_group; started go");
-    let worker = run.process.wait_for("same_group");
+    // The worker starts about 0.2 s after the command has exited, and the test then ends it at once.
+    let mut run = Run::start("", "echo up >up; started go; (sleep 0.2; exec ./worker late) &");
+    run.process.wait_for("up");
     let start = Instant::now();
     fs::write(run.process.path("go"), "go").unwrap();
-    run.wait_for_message("the command ended");
+    assert!(soon(|| run.process.read("late").ends_with('\n')));
+    let worker = run.process.wait_for("late");
     let was_held = run.servers[0].get("x").is_some();
-    send_signal(&worker, Signal::KILL);
+    fs::remove_file(run.process.path("late")).unwrap();
     assert!(soon(|| !is_running(&worker)));
     // On a busy machine, the test can be too slow, and `redlock` is then right to warn.
     let was_late = start.elapsed() >= WARNING_DELAY;
     let messages = run.assert_exits_with(0);
-    assert!(was_late || was_held && !messages.contains("without the lock"), "{messages}");
+    assert!(was_late || was_held && messages.is_empty(), "{messages}");
 }
 
 #[test]
@@ -170,8 +174,9 @@ fn job_that_leaves_nothing_or_only_a_daemon_ends_silently() {
     });
 }
 
+/// timeout(1) exits with 124 when its time limit is reached.
 #[test]
-fn warn_and_wait_name_a_daemon_after_the_code_124() {
+fn warn_and_wait_name_a_daemon_if_the_command_exits_with_124() {
     in_parallel(["--orphans warn", "--orphans wait"], |options| {
         let mut run = Run::start(options, "daemon; exit 124");
         let expected = format!(
@@ -183,7 +188,7 @@ fn warn_and_wait_name_a_daemon_after_the_code_124() {
 }
 
 #[test]
-fn ignore_prints_nothing_even_after_the_code_124() {
+fn ignore_prints_nothing_even_if_the_command_exits_with_124() {
     in_parallel([0, 124], |code| {
         let mut run = Run::start("--orphans ignore", &format!("same_group; daemon; exit {code}"));
         assert_eq!(run.assert_exits_with(code), "");
@@ -199,7 +204,7 @@ fn wait_holds_the_lock_until_the_last_worker_has_exited() {
         ("same_group", "other_session", 124),
     ];
     in_parallel(cases, |(first, last, code)| {
-        let mut run = Run::start_waiting("", &format!("daemon; {first}; {last}; exit {code}"));
+        let mut run = Run::start_waiting("--ttl 6s", &format!("daemon; {first}; {last}; exit {code}"));
         let named = format!("{} (worker)", run.process.wait_for(first));
         run.wait_for_message(&named);
         run.finish_worker(first);
@@ -212,7 +217,7 @@ fn wait_holds_the_lock_until_the_last_worker_has_exited() {
 }
 
 #[test]
-fn wait_applies_if_the_command_ignores_a_request_to_stop_and_succeeds() {
+fn wait_holds_the_lock_if_the_command_ignores_sigterm_and_succeeds() {
     let mut run = Run::start("--orphans wait --verbose --ttl 6s", "trap '' TERM; same_group; started go");
     run.process.wait_for("same_group");
     run.process.signal(Signal::TERM);
@@ -237,7 +242,8 @@ fn wait_with_foreground_is_refused_before_any_connection() {
 
 #[test]
 fn at_most_stops_the_orphans_and_names_them() {
-    // `redlock` sends SIGTERM in a separate step if `--kill-after` exceeds a third of the TTL.
+    // If `--kill-after` exceeds a third of the TTL, the first SIGTERM comes from `terminate_at_time_limit`
+    // instead of `Supervisor::stop`.
     in_parallel(["", "--kill-after 1m"], |options| {
         // The script is minimal, so that it exits before the time limit even on a busy machine.
         let servers = Server::start_some(1);
@@ -257,21 +263,21 @@ fn at_most_stops_the_orphans_and_names_them() {
 
 #[test]
 fn lost_lock_stops_the_orphans() {
-    let mut run = Run::start_waiting("", &WORKERS.join("; "));
+    let mut run = Run::start_waiting("--ttl 6s", &JOB_WORKERS.join("; "));
     run.servers[0].command::<()>(&["DEL", "x"]);
     let messages = run.assert_exits_with(79);
-    for worker in WORKERS {
+    for worker in JOB_WORKERS {
         assert!(!run.is_running(worker), "{worker}: {messages}");
     }
 }
 
 #[test]
 fn watchdog_stops_the_orphans_if_redlock_is_killed() {
-    in_parallel(WORKERS, |worker| {
-        let mut run = Run::start_waiting("", worker);
+    in_parallel(JOB_WORKERS, |worker| {
+        let mut run = Run::start_waiting("--ttl 12s", worker);
         run.process.signal(Signal::KILL);
         assert!(soon(|| !run.is_running(worker)), "{worker}: {}", run.process.err());
-        assert!(run.servers[0].get("x").is_some(), "{worker} has outlived the lock");
+        assert!(run.servers[0].get("x").is_some(), "the lock expired before {worker} was seen to exit");
         assert!(soon(|| run.process.err().contains("redlock was killed")), "{}", run.process.err());
     });
 }
@@ -286,18 +292,18 @@ fn request_to_stop_signals_each_orphan_once_and_waits_for_its_cleanup() {
         ("mixed", Signal::HUP, "TERM\n"),
     ];
     in_parallel(cases, |(mode, signal, in_group)| {
-        let script = WORKERS.map(|worker| format!("{worker} TERM HUP")).join("; ");
-        let mut run = Run::start_waiting(&format!("--kill-mode {mode} --kill-after 1m"), &script);
+        let script = JOB_WORKERS.map(|worker| format!("{worker} TERM HUP")).join("; ");
+        let mut run = Run::start_waiting(&format!("--ttl 6s --kill-mode {mode} --kill-after 1m"), &script);
         run.process.signal(signal);
-        // A worker's cleanup lasts from its signal until the test lets the worker exit.
-        for worker in WORKERS {
+        // To imitate a slow cleanup, each worker survives the signal until the test lets it exit.
+        for worker in JOB_WORKERS {
             run.process.wait_for(&format!("{worker}.signals"));
             run.assert_lock_is_extended();
             run.finish_worker(worker);
         }
         let messages = run.assert_exits_with(128 + signal.as_raw());
         assert_eq!(run.process.wait().signal, Some(signal.as_raw()), "{mode}: {messages}");
-        let received = WORKERS.map(|worker| run.signals_of(worker));
+        let received = JOB_WORKERS.map(|worker| run.signals_of(worker));
         assert_eq!(received, [in_group, "TERM\n", "TERM\n"], "{mode}: {messages}");
     });
 }
@@ -308,11 +314,11 @@ fn sigusr1_and_ctrl_z_reach_no_orphan_outside_the_commands_group() {
         // The subshell that is the parent of `other_session` must survive SIGUSR1 too.
         let script = "same_group USR1 USR2; other_group USR1 USR2
             (trap : USR1; setsid ./worker other_session USR1 USR2; true) & started other_session";
-        let mut run = Run::start_waiting(&format!("--kill-mode {mode}"), script);
+        let mut run = Run::start_waiting(&format!("--ttl 12s --kill-mode {mode}"), script);
         // A worker that logs SIGUSR2 is not suspended, and has already logged any earlier SIGUSR1.
         let probe = |run: &mut Run, worker| {
             send_signal(&run.process.wait_for(worker), Signal::USR2);
-            assert!(soon(|| run.signals_of(worker).contains("USR2")), "{mode}: {worker} is suspended");
+            assert!(soon(|| run.signals_of(worker).contains("USR2")), "{mode}: {worker} did not log SIGUSR2");
             run.signals_of(worker)
         };
         run.process.signal(Signal::USR1);
@@ -325,7 +331,7 @@ fn sigusr1_and_ctrl_z_reach_no_orphan_outside_the_commands_group() {
         }
         run.process.signal(Signal::CONT);
         assert_eq!(probe(&mut run, "same_group"), in_group, "{mode}");
-        for worker in WORKERS {
+        for worker in JOB_WORKERS {
             run.finish_worker(worker);
         }
         run.assert_exits_with(0);
@@ -335,12 +341,12 @@ fn sigusr1_and_ctrl_z_reach_no_orphan_outside_the_commands_group() {
 #[test]
 fn orphan_suspended_on_terminal_input_is_stopped_after_one_ttl() {
     let servers = Server::start_some(3);
-    // The orphan reads only after the command has exited, because the system suspends the whole group.
+    // Reading from the terminal suspends the whole group, so the orphan first waits for the command to exit.
     let script = "(while kill -0 $$ 2>/dev/null; do sleep 0.1; done; exec cat /dev/tty) & echo $! >program";
     let line = CommandLine::new(&servers, "run --orphans wait --ttl 4s --kill-after 100ms x").script(script);
     let mut terminal = Terminal::start(line);
     let ended = terminal.process.wait();
-    assert_eq!(ended.code, 149, "{}", ended.err);
+    assert!(ended.code == 149 && ended.took >= Duration::from_secs(4), "{ended:?}");
     assert!(!is_running(&terminal.process.wait_for("program")), "{}", ended.err);
     assert!(is_released(&servers, "x"));
 }
