@@ -78,6 +78,13 @@ impl Run {
         assert!(soon(|| state_of(&pid).is_empty()), "{name} was not reaped: {}", self.process.err());
     }
 
+    /// Sends the signal of Ctrl-Z, and waits until `redlock` has suspended itself.
+    fn suspend(&self) {
+        self.process.signal(Signal::TSTP);
+        let pid = self.process.pid().as_raw_pid().to_string();
+        assert!(soon(|| state_of(&pid) == "T"), "{}", self.process.err());
+    }
+
     fn is_running(&mut self, name: &str) -> bool {
         is_running(&self.process.wait_for(name))
     }
@@ -282,6 +289,33 @@ fn watchdog_stops_the_orphans_if_redlock_is_killed() {
     });
 }
 
+/// When `redlock` dies, the kernel sends SIGHUP to the suspended group, which kills the worker's parent. The
+/// watchdog must not mistake the worker for a daemon.
+#[test]
+fn watchdog_stops_a_worker_in_another_session_if_redlock_is_killed_after_ctrl_z() {
+    let cases = [("other_session", WAITING), ("other_session; wait", "started the command")];
+    in_parallel(cases, |(script, message)| {
+        let mut run = Run::start("--orphans wait --verbose --ttl 12s", script);
+        run.process.wait_for("other_session");
+        run.wait_for_message(message);
+        run.suspend();
+        run.process.signal(Signal::KILL);
+        assert!(soon(|| !run.is_running("other_session")), "{script}: {}", run.process.err());
+        assert!(run.servers[0].get("x").is_some(), "the lock expired before the worker was seen to exit");
+    });
+}
+
+#[test]
+fn wait_does_not_wait_for_a_daemon_that_still_had_its_parent_at_ctrl_z() {
+    let mut run = Run::start("--orphans wait", "daemon; started go");
+    run.process.wait_for("daemon");
+    run.suspend();
+    run.process.signal(Signal::CONT);
+    fs::write(run.process.path("go"), "go").unwrap();
+    assert_eq!(run.assert_exits_with(0), "");
+    assert!(run.is_running("daemon"));
+}
+
 #[test]
 fn request_to_stop_signals_each_orphan_once_and_waits_for_its_cleanup() {
     // Each case is (kill mode, signal to `redlock`, signal that the command's group must get).
@@ -323,9 +357,8 @@ fn sigusr1_and_ctrl_z_reach_no_orphan_outside_the_commands_group() {
         };
         run.process.signal(Signal::USR1);
         run.wait_for_message("forwarding SIGUSR1");
-        run.process.signal(Signal::TSTP);
-        let suspended = [run.process.pid().as_raw_pid().to_string(), run.process.wait_for("same_group")];
-        assert!(soon(|| suspended.iter().all(|pid| state_of(pid) == "T")), "{}", run.process.err());
+        run.suspend();
+        assert!(soon(|| state_of(&run.process.wait_for("same_group")) == "T"), "{mode}");
         for worker in ["other_group", "other_session"] {
             assert_eq!(probe(&mut run, worker), "USR2\n", "{mode}: {worker}");
         }
