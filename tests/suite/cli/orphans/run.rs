@@ -39,9 +39,14 @@ pub(super) struct Run {
 impl Run {
     /// Starts `redlock run` with `options`. The `script` can use the functions of `PRELUDE`.
     pub(super) fn start(options: &str, script: &str) -> Self {
+        Self::start_with(options, script, |line| line)
+    }
+
+    /// Starts a run whose command line `adapt` has changed, for example by adding a wrapper.
+    pub(super) fn start_with(options: &str, script: &str, adapt: fn(CommandLine) -> CommandLine) -> Self {
         let servers = Server::start_some(1);
         let line = CommandLine::new(&servers, &format!("run {options} x")).variable("WORKER", WORKER);
-        let process = line.script(&format!("{PRELUDE}\n{script}")).with_default_signals().start();
+        let process = adapt(line.script(&format!("{PRELUDE}\n{script}"))).with_default_signals().start();
         Self { process, servers }
     }
 

@@ -1,13 +1,16 @@
 //! Tests how a job is signalled, suspended and stopped under `--orphans wait`.
 
-use std::{fs, time::Duration};
+use std::{
+    fs::{self, File},
+    time::Duration,
+};
 
 use redlock_tests::harness::server::Server;
 use rustix::process::Signal;
 
 use super::run::{JOB_WORKERS, Run, WAITING};
 use crate::cli::{
-    process::{CommandLine, in_parallel, is_released, is_running, send_signal, soon, state_of},
+    process::{CommandLine, helper_of, in_parallel, is_released, is_running, send_signal, soon, state_of},
     terminal::Terminal,
 };
 
@@ -57,14 +60,24 @@ fn watchdog_stops_the_orphans_if_redlock_is_killed() {
 /// watchdog must not mistake the worker for a daemon.
 #[test]
 fn watchdog_stops_a_worker_in_another_session_if_redlock_is_killed_after_ctrl_z() {
-    let cases = [("other_session", WAITING), ("other_session; wait", "started the command")];
-    in_parallel(cases, |(script, message)| {
-        let mut run = Run::start("--orphans wait --verbose --ttl 12s", script);
-        run.process.wait_for("other_session");
+    // The kernel sends no SIGHUP if a process in the same session adopts the group, so start a new session.
+    let in_new_session = |line: CommandLine| line.wrapped_in(r#"exec setsid "$@""#);
+    in_parallel([("exit", WAITING), ("wait", "started the command")], |(ending, message)| {
+        let script = format!("other_session; echo $! >parent; {ending}");
+        let mut run = Run::start_with("--orphans wait --verbose --ttl 12s", &script, in_new_session);
+        let parent = run.process.wait_for("parent");
         run.wait_for_message(message);
+        // The watchdog acts when its input closes. Keep that pipe open until the parent has died, or the
+        // watchdog could find the worker through its parent.
+        let watchdog = helper_of(&run.process, "watchdog").unwrap();
+        let pipe = File::options().write(true).open(format!("/proc/{watchdog}/fd/0")).unwrap();
         run.suspend();
+        assert!(soon(|| state_of(&parent) == "T"), "{ending}: the parent was not suspended");
         run.process.signal(Signal::KILL);
-        assert!(soon(|| !run.is_running("other_session")), "{script}: {}", run.process.err());
+        assert!(soon(|| !is_running(&parent)), "{ending}: the parent did not die");
+        assert!(run.is_running("other_session"), "{ending}: {}", run.process.err());
+        drop(pipe);
+        assert!(soon(|| !run.is_running("other_session")), "{ending}: {}", run.process.err());
         assert!(run.servers[0].get("x").is_some(), "the lock expired before the worker was seen to exit");
     });
 }
