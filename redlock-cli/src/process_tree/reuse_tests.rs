@@ -9,18 +9,18 @@ use std::{
 use super::*;
 
 /// A process that leads its own group, and is killed and reaped on drop.
-struct Group(Child);
+pub(super) struct Group(pub(super) Child);
 
 impl Group {
-    fn start() -> Self {
+    pub(super) fn start() -> Self {
         Self(Command::new("sleep").arg("100").process_group(0).spawn().unwrap())
     }
 
-    fn leader(&self) -> Stat {
+    pub(super) fn leader(&self) -> Stat {
         processes::stat(Pid::from_child(&self.0).as_raw_pid()).unwrap()
     }
 
-    fn target(&self) -> Target {
+    pub(super) fn target(&self) -> Target {
         Target::group(self.leader().group).unwrap()
     }
 

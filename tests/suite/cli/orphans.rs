@@ -15,6 +15,7 @@ use self::run::{Run, WAITING};
 use crate::cli::process::{CommandLine, in_parallel, is_released, is_running, send_signal, soon};
 
 mod run;
+mod scans;
 mod signals;
 
 /// How long `--orphans warn` lets processes run before it names them.

@@ -149,6 +149,23 @@ fn sigusr1_and_ctrl_z_reach_no_orphan_outside_the_commands_group() {
 }
 
 #[test]
+fn ctrl_z_and_sigcont_suspend_and_resume_the_commands_group() {
+    in_parallel(["group", "mixed"], |mode| {
+        let mut run = Run::start_waiting(&format!("--ttl 12s --kill-mode {mode}"), "same_group");
+        let worker = run.process.wait_for("same_group");
+        // The second Ctrl-Z shows that the wait still forwards signals after it has been resumed.
+        for _ in 0..2 {
+            run.suspend();
+            assert!(soon(|| state_of(&worker) == "T"), "{mode}: {}", run.process.err());
+            run.process.signal(Signal::CONT);
+            assert!(soon(|| state_of(&worker) != "T"), "{mode}: {}", run.process.err());
+        }
+        run.finish_worker("same_group");
+        run.assert_exits_with(0);
+    });
+}
+
+#[test]
 fn orphan_suspended_on_terminal_input_is_stopped_after_one_ttl() {
     let servers = Server::start_some(3);
     // Reading from the terminal suspends the whole group, so the orphan first waits for the command to exit.

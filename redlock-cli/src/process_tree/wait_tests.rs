@@ -1,0 +1,124 @@
+//! Tests the checks and the signals of `--orphans wait` on real processes, one step at a time. As in
+//! `reuse_tests`, a test imitates a reused group ID by giving the job the ID of another group.
+
+use std::{
+    io::{BufRead, BufReader},
+    os::unix::process::{CommandExt, ExitStatusExt},
+    process::{Command, Stdio},
+    thread,
+};
+
+use super::{reuse_tests::Group, *};
+
+/// A job with one orphan outside the command's group.
+struct Wait {
+    tree: ProcessTree,
+    orphan: Target,
+    /// The orphan's parent, which stands in for `redlock run` but never reaps the orphan. If the test's own
+    /// process played that part, the children of other tests would count as orphans.
+    supervisor: Group,
+}
+
+impl Wait {
+    /// Starts the orphan, and scans once while `command` is still running.
+    fn start(command: &Group) -> Self {
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "sleep 100 & echo $!; exec sleep 100"]).stdout(Stdio::piped()).process_group(0);
+        let mut supervisor = Group(shell.spawn().unwrap());
+        let pid = BufReader::new(supervisor.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
+        let orphan = Target::process(pid.parse().unwrap()).unwrap();
+        // Until the shell has been replaced, it could still reap the orphan.
+        wait_until(|| processes::describe(supervisor.leader().id.pid).ends_with("(sleep)"));
+        let start = command.leader().id.start;
+        let job = Job { command: command.target(), start, holder: String::new(), kill_mode: KillMode::Group };
+        let mut tree = ProcessTree::new(job, Some(supervisor.leader()), Output::new(false));
+        tree.valid_until = Duration::MAX;
+        tree.scan();
+        Self { tree, orphan, supervisor }
+    }
+
+    /// Does one of the periodic checks of `ChildProcess::wait`, and returns whether the job is still running.
+    fn check(&mut self) -> bool {
+        self.tree.scan();
+        self.tree.remaining().is_some()
+    }
+
+    /// Forwards SIGTERM to the orphans, and returns whether `process` received it. The process then ends.
+    fn signal_reaches(&mut self, process: &mut Group) -> bool {
+        self.tree.signal_orphans(Signal::TERM).unwrap();
+        // The first fatal signal decides the exit status.
+        process.0.kill().unwrap();
+        process.0.wait().unwrap().signal() == Some(Signal::TERM.as_raw())
+    }
+}
+
+impl Drop for Wait {
+    fn drop(&mut self) {
+        let _ = self.supervisor.target().signal(Signal::KILL);
+    }
+}
+
+/// Starts another process in `group`.
+fn join(group: Target) -> Group {
+    Group(Command::new("sleep").arg("100").process_group(group.pid().as_raw_pid()).spawn().unwrap())
+}
+
+/// Kills `process`, and waits until it is a zombie.
+fn make_zombie(process: Target) {
+    process.signal(Signal::KILL).unwrap();
+    wait_until(|| processes::stat(process.pid().as_raw_pid()).unwrap().is_dead);
+}
+
+fn wait_until(condition: impl Fn() -> bool) {
+    let deadline = now() + Duration::from_secs(30);
+    while !condition() {
+        assert!(now() < deadline, "the process did not change its state");
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Returns a wait after its first check, and the last process of the command's group.
+fn wait_with_last_member(is_zombie: bool) -> (Wait, Group) {
+    let command = Group::start();
+    let (mut wait, member) = (Wait::start(&command), join(command.target()));
+    drop(command);
+    if is_zombie {
+        make_zombie(Target::process(member.leader().id.pid).unwrap());
+    }
+    assert!(wait.check());
+    (wait, member)
+}
+
+#[test]
+fn group_that_reuses_the_id_after_a_check_gets_no_signal_and_does_not_keep_the_lock() {
+    for (was_zombie, has_leader) in [(false, true), (false, false), (true, true), (true, false)] {
+        let (mut wait, member) = wait_with_last_member(was_zombie);
+        drop(member);
+        assert!(wait.check());
+        let leader = Group::start();
+        wait.tree.job.command = leader.target();
+        let (mut unrelated, _survivor) = (join(leader.target()), join(leader.target()));
+        let _leader = has_leader.then_some(leader);
+        assert!(wait.check());
+        assert!(!wait.signal_reaches(&mut unrelated), "zombie: {was_zombie}, leader: {has_leader}");
+        make_zombie(wait.orphan);
+        assert!(!wait.check(), "zombie: {was_zombie}, leader: {has_leader}");
+    }
+}
+
+#[test]
+fn group_that_reuses_the_id_of_a_zombies_group_between_checks_gets_no_signal() {
+    let (mut wait, zombie) = wait_with_last_member(true);
+    drop(zombie);
+    let mut unrelated = Group::start();
+    wait.tree.job.command = unrelated.target();
+    assert!(!wait.signal_reaches(&mut unrelated));
+}
+
+#[test]
+fn process_that_joins_a_zombies_group_gets_the_signal() {
+    let (mut wait, _zombie) = wait_with_last_member(true);
+    let mut worker = join(wait.tree.job.command);
+    assert!(wait.check());
+    assert!(wait.signal_reaches(&mut worker));
+}

@@ -1,0 +1,128 @@
+//! Tests that `--orphans wait` rarely scans `/proc`, and still notices how the job changes during the wait.
+//! A *known* orphan is an orphan that was already running when the wait began.
+
+use std::{
+    fs,
+    process::{Child, Command},
+};
+
+use rustix::process::Signal;
+
+use super::run::Run;
+use crate::cli::process::{in_parallel, soon};
+
+/// Idle processes that do not belong to any job. They are killed and reaped on drop.
+struct Bystanders(Vec<Child>);
+
+impl Bystanders {
+    fn start() -> Self {
+        Self((0..BYSTANDERS).map(|_| Command::new("sleep").arg("100").spawn().unwrap()).collect())
+    }
+}
+
+impl Drop for Bystanders {
+    fn drop(&mut self) {
+        for process in &mut self.0 {
+            let _ = process.kill();
+        }
+        for process in &mut self.0 {
+            let _ = process.wait();
+        }
+    }
+}
+
+/// Returns how many `read` calls `redlock run` has made so far.
+fn reads_of(run: &Run) -> usize {
+    let counters = fs::read_to_string(format!("/proc/{}/io", run.process.pid().as_raw_pid())).unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("syscr: ")).unwrap().parse().unwrap()
+}
+
+/// Creates the file `go`, for which a script waits with `started go`.
+fn let_script_continue(run: &Run) {
+    fs::write(run.process.path("go"), "go").unwrap();
+}
+
+const BYSTANDERS: usize = 200;
+
+#[test]
+fn wait_does_not_rescan_procfs_while_a_known_orphan_runs() {
+    let _bystanders = Bystanders::start();
+    // With `other_group`, the command's group ends when the command exits.
+    in_parallel(["same_group", "other_group"], |worker| {
+        let mut run = Run::start_waiting("--ttl 6s", worker);
+        let before = reads_of(&run);
+        // `redlock` checks the job at least once between two extensions.
+        run.assert_lock_is_extended();
+        run.assert_lock_is_extended();
+        let reads = reads_of(&run) - before;
+        // A single scan needs at least two reads for each process: for its status, and for the file's end.
+        assert!(reads < 2 * BYSTANDERS, "{worker}: {reads} reads");
+        run.finish_worker(worker);
+        run.assert_exits_with(0);
+    });
+}
+
+#[test]
+fn wait_ends_when_the_last_orphan_calls_setsid() {
+    // `setsid` forks if it leads a process group, so `leave` never runs as a group's leader.
+    let leave = "echo 'until [ -s go ]; do sleep 0.01; done; exec setsid ./worker daemon' >leave";
+    let cases = [
+        "sh leave &",
+        // The command's group has ended before the wait, so its end cannot be what prompts a scan.
+        "bash -c 'set -m; (sh leave &) & wait'",
+        // The orphan's child stays in the session, but leaves the job together with its parent.
+        "bash -c 'set -m; (sh -c \"./worker child & . ./leave\" &) & wait'; started child",
+    ];
+    in_parallel(cases, |script| {
+        let mut run = Run::start_waiting("--ttl 6s", &format!("{leave}; {script}"));
+        let_script_continue(&run);
+        let messages = run.assert_exits_with(0);
+        assert!(soon(|| run.process.read("daemon").ends_with('\n')), "{script}: {messages}");
+        assert!(run.is_running("daemon"), "{script}: {messages}");
+    });
+}
+
+#[test]
+fn wait_holds_the_lock_if_a_known_orphan_starts_another_and_exits() {
+    in_parallel(["same_group", "other_group", "other_session"], |successor| {
+        let script = format!("(started go; {successor}; exec ./worker known) &");
+        let mut run = Run::start_waiting("--ttl 6s", &script);
+        let_script_continue(&run);
+        run.finish_worker("known");
+        // `redlock` checks the job at least once between two extensions.
+        run.assert_lock_is_extended();
+        run.assert_lock_is_extended();
+        run.finish_worker(successor);
+        run.assert_exits_with(0);
+    });
+}
+
+#[test]
+fn stopping_the_job_reaches_groups_that_started_during_the_wait() {
+    let request_stop: fn(&Run) = |run| run.process.signal(Signal::TERM);
+    // If `--kill-after` exceeds a third of the TTL, `--at-most` sends its first SIGTERM from another place.
+    let cases = [
+        ("", request_stop, 143),
+        ("--at-most 3s", |_| {}, 124),
+        ("--at-most 3s --kill-after 1m", |_| {}, 124),
+        ("", |run| run.servers[0].command(&["DEL", "x"]), 79),
+    ];
+    // The known orphan ignores SIGTERM, so it still runs when the other workers must be signalled.
+    let script = "(trap '' TERM; exec ./worker known) & started known
+        (started go; other_group TERM; other_session TERM) &";
+    let late_workers = ["other_group", "other_session"];
+    in_parallel(cases, |(options, stop, code)| {
+        let mut run = Run::start_waiting(&format!("--ttl 6s {options}"), script);
+        let_script_continue(&run);
+        for worker in late_workers {
+            run.process.wait_for(worker);
+        }
+        stop(&run);
+        for worker in late_workers {
+            assert_eq!(run.process.wait_for(&format!("{worker}.signals")), "TERM", "{code} {options}");
+            fs::remove_file(run.process.path(worker)).unwrap();
+        }
+        fs::remove_file(run.process.path("known")).unwrap();
+        run.assert_exits_with(code);
+    });
+}
