@@ -166,6 +166,23 @@ fn ctrl_z_and_sigcont_suspend_and_resume_the_commands_group() {
 }
 
 #[test]
+fn sigcont_resumes_no_orphan_outside_the_commands_group() {
+    let mut run = Run::start_waiting("--ttl 6s", "other_group");
+    let worker = run.process.wait_for("other_group");
+    send_signal(&worker, Signal::STOP);
+    assert!(soon(|| state_of(&worker) == "T"));
+    run.process.signal(Signal::CONT);
+    run.wait_for_message("forwarding SIGCONT");
+    // `redlock` prints the message before it sends a signal. The next message shows that it has finished.
+    run.process.signal(Signal::WINCH);
+    run.wait_for_message("forwarding SIGWINCH");
+    assert_eq!(state_of(&worker), "T");
+    send_signal(&worker, Signal::CONT);
+    run.finish_worker("other_group");
+    run.assert_exits_with(0);
+}
+
+#[test]
 fn orphan_suspended_on_terminal_input_is_stopped_after_one_ttl() {
     let servers = Server::start_some(3);
     // Reading from the terminal suspends the whole group, so the orphan first waits for the command to exit.
