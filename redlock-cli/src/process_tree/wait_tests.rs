@@ -39,7 +39,9 @@ impl Wait {
 
     /// Does one of the periodic checks of `ChildProcess::wait`, and returns whether the job is still running.
     fn check(&mut self) -> bool {
-        self.tree.scan();
+        if !self.tree.can_skip_scan() {
+            self.tree.scan();
+        }
         self.tree.remaining().is_some()
     }
 
@@ -90,13 +92,32 @@ fn wait_with_last_member(is_zombie: bool) -> (Wait, Group) {
 }
 
 #[test]
-fn group_that_reuses_the_id_after_a_check_gets_no_signal_and_does_not_keep_the_lock() {
+fn scan_is_skipped_only_after_a_scan_has_seen_the_commands_exit() {
+    let command = Group::start();
+    let (mut wait, _member) = (Wait::start(&command), join(command.target()));
+    drop(command);
+    assert!(!wait.tree.can_skip_scan());
+    wait.tree.scan();
+    assert!(wait.tree.can_skip_scan());
+}
+
+#[test]
+fn scan_is_not_skipped_for_a_process_that_reuses_the_pid_of_an_orphan() {
+    let (mut wait, _member) = wait_with_last_member(false);
+    assert!(wait.tree.can_skip_scan());
+    wait.tree.found = wait.tree.found.iter().map(|&id| ProcessId { start: id.start - 1, ..id }).collect();
+    assert!(!wait.tree.can_skip_scan());
+}
+
+#[test]
+fn id_reused_after_a_check_gets_no_signal_and_does_not_keep_the_lock() {
     for (was_zombie, has_leader) in [(false, true), (false, false), (true, true), (true, false)] {
         let (mut wait, member) = wait_with_last_member(was_zombie);
         drop(member);
         assert!(wait.check());
         let leader = Group::start();
         wait.tree.job.command = leader.target();
+        // `signal_reaches` ends its process, so a second process keeps the unrelated group alive.
         let (mut unrelated, _survivor) = (join(leader.target()), join(leader.target()));
         let _leader = has_leader.then_some(leader);
         assert!(wait.check());
@@ -107,11 +128,12 @@ fn group_that_reuses_the_id_after_a_check_gets_no_signal_and_does_not_keep_the_l
 }
 
 #[test]
-fn group_that_reuses_the_id_of_a_zombies_group_between_checks_gets_no_signal() {
+fn id_reused_between_checks_prompts_a_scan_and_gets_no_signal() {
     let (mut wait, zombie) = wait_with_last_member(true);
     drop(zombie);
     let mut unrelated = Group::start();
     wait.tree.job.command = unrelated.target();
+    assert!(!wait.tree.can_skip_scan());
     assert!(!wait.signal_reaches(&mut unrelated));
 }
 
