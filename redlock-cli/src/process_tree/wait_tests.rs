@@ -144,3 +144,24 @@ fn process_that_joins_a_zombies_group_gets_the_signal() {
     assert!(wait.check());
     assert!(wait.signal_reaches(&mut worker));
 }
+
+/// After a request to stop, the rest of the job gets SIGTERM only once `may_be_handling` returns `false`. The
+/// wait must therefore not expect a reaction from a group that `signal_orphans` has left out.
+#[test]
+fn worker_that_reuses_the_id_does_not_delay_sigterm() {
+    for is_checked_before_reuse in [true, false] {
+        let (mut wait, member) = wait_with_last_member(false);
+        assert!(wait.tree.may_be_handling(Signal::TERM));
+        drop(member);
+        if is_checked_before_reuse {
+            assert!(wait.check());
+        }
+        let mut worker = Group::start();
+        wait.tree.job.command = worker.target();
+        wait.tree.members.insert(worker.leader().id);
+        wait.tree.scan();
+        assert_eq!(wait.tree.remaining(), Some(worker.target()));
+        let is_awaited = wait.tree.may_be_handling(Signal::TERM);
+        assert!(!is_awaited || wait.signal_reaches(&mut worker), "checked: {is_checked_before_reuse}");
+    }
+}
