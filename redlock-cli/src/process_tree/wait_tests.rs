@@ -1,5 +1,5 @@
 //! Tests the checks and the signals of `--orphans wait` on real processes, one step at a time. As in
-//! `reuse_tests`, a test imitates a reused group ID by giving the job the ID of another group.
+//! `reuse_tests`, a test simulates reuse of the command's group ID by setting `job.command` to another group.
 
 use std::{
     io::{BufRead, BufReader},
@@ -14,8 +14,8 @@ use super::{reuse_tests::Group, *};
 struct Wait {
     tree: ProcessTree,
     orphan: Target,
-    /// The orphan's parent, which stands in for `redlock run` but never reaps the orphan. If the test's own
-    /// process played that part, the children of other tests would count as orphans.
+    /// The orphan's parent, which stands in for `redlock run` but never reaps the orphan. If the test process
+    /// stood in for `redlock run`, processes spawned by other tests would count as orphans.
     supervisor: Group,
 }
 
@@ -27,7 +27,7 @@ impl Wait {
         let mut supervisor = Group(shell.spawn().unwrap());
         let pid = BufReader::new(supervisor.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
         let orphan = Target::process(pid.parse().unwrap()).unwrap();
-        // Until the shell has been replaced, it could still reap the orphan.
+        // Wait until the shell has called `exec`, because the shell could reap the orphan.
         wait_until(|| processes::describe(supervisor.leader().id.pid).ends_with("(sleep)"));
         let start = command.leader().id.start;
         let job = Job { command: command.target(), start, holder: String::new(), kill_mode: KillMode::Group };
@@ -45,10 +45,11 @@ impl Wait {
         self.tree.remaining().is_some()
     }
 
-    /// Forwards SIGTERM to the orphans, and returns whether `process` received it. The process then ends.
+    /// Forwards SIGTERM to the orphans, and returns whether `process` received it. Kills and reaps `process`
+    /// in either case.
     fn signal_reaches(&mut self, process: &mut Group) -> bool {
         self.tree.signal_orphans(Signal::TERM).unwrap();
-        // The first fatal signal decides the exit status.
+        // If SIGTERM was sent first, the exit status reports SIGTERM despite this SIGKILL.
         process.0.kill().unwrap();
         process.0.wait().unwrap().signal() == Some(Signal::TERM.as_raw())
     }
@@ -79,7 +80,8 @@ fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-/// Returns a wait after its first check, and the last process of the command's group.
+/// Returns a `Wait` that has done one check since the command exited, and the only process left in the
+/// command's group. That process is a zombie if `is_zombie` is set.
 fn wait_with_last_member(is_zombie: bool) -> (Wait, Group) {
     let command = Group::start();
     let (mut wait, member) = (Wait::start(&command), join(command.target()));
@@ -110,7 +112,7 @@ fn scan_is_not_skipped_for_a_process_that_reuses_the_pid_of_an_orphan() {
 }
 
 #[test]
-fn id_reused_after_a_check_gets_no_signal_and_does_not_keep_the_lock() {
+fn group_that_reuses_the_id_after_a_check_is_not_signalled_or_awaited() {
     for (was_zombie, has_leader) in [(false, true), (false, false), (true, true), (true, false)] {
         let (mut wait, member) = wait_with_last_member(was_zombie);
         drop(member);
@@ -128,7 +130,7 @@ fn id_reused_after_a_check_gets_no_signal_and_does_not_keep_the_lock() {
 }
 
 #[test]
-fn id_reused_between_checks_prompts_a_scan_and_gets_no_signal() {
+fn group_that_reuses_the_id_between_checks_is_not_signalled_and_forces_a_scan() {
     let (mut wait, zombie) = wait_with_last_member(true);
     drop(zombie);
     let mut unrelated = Group::start();
@@ -145,10 +147,10 @@ fn process_that_joins_a_zombies_group_gets_the_signal() {
     assert!(wait.signal_reaches(&mut worker));
 }
 
-/// After a request to stop, the rest of the job gets SIGTERM only once `may_be_handling` returns `false`. The
-/// wait must therefore not expect a reaction from a group that `signal_orphans` has left out.
+/// After a request to stop, the rest of the job gets SIGTERM only once `may_be_handling` returns `false`. It
+/// must therefore return `false` for a group that `signal_orphans` did not signal.
 #[test]
-fn worker_that_reuses_the_id_does_not_delay_sigterm() {
+fn worker_that_reuses_the_commands_group_id_does_not_delay_sigterm() {
     for is_checked_before_reuse in [true, false] {
         let (mut wait, member) = wait_with_last_member(false);
         assert!(wait.tree.may_be_handling(Signal::TERM));

@@ -42,7 +42,7 @@ impl Run {
         Self::start_with(options, script, |line| line)
     }
 
-    /// Starts a run whose command line `adapt` has changed, for example by adding a wrapper.
+    /// Starts a run after passing its command line through `adapt`, which can add a wrapper, for example.
     pub(super) fn start_with(options: &str, script: &str, adapt: fn(CommandLine) -> CommandLine) -> Self {
         let servers = Server::start_some(1);
         let line = CommandLine::new(&servers, &format!("run {options} x")).variable("WORKER", WORKER);

@@ -37,7 +37,7 @@ fn reads_of(run: &Run) -> usize {
     counters.lines().find_map(|line| line.strip_prefix("syscr: ")).unwrap().parse().unwrap()
 }
 
-/// Creates the file `go`, for which a script waits with `started go`.
+/// Creates the file `go`, which unblocks a script that is waiting in `started go`.
 fn let_script_continue(run: &Run) {
     fs::write(run.process.path("go"), "go").unwrap();
 }
@@ -55,7 +55,8 @@ fn wait_does_not_rescan_procfs_while_a_known_orphan_runs() {
         run.assert_lock_is_extended();
         run.assert_lock_is_extended();
         let reads = reads_of(&run) - before;
-        // A single scan needs at least two reads for each process: for its status, and for the file's end.
+        // A scan calls `read` at least twice per process: for the contents of `/proc/PID/stat`, and to reach
+        // the end of that file.
         assert!(reads < 2 * BYSTANDERS, "{worker}: {reads} reads");
         run.finish_worker(worker);
         run.assert_exits_with(0);
@@ -64,13 +65,14 @@ fn wait_does_not_rescan_procfs_while_a_known_orphan_runs() {
 
 #[test]
 fn wait_ends_when_the_last_orphan_calls_setsid() {
-    // `setsid` forks if it leads a process group, so `leave` never runs as a group's leader.
+    // No case runs the script `leave` as a process group leader, because setsid(1) would then fork.
     let leave = "echo 'until [ -s go ]; do sleep 0.01; done; exec setsid ./worker daemon' >leave";
     let cases = [
         "sh leave &",
-        // The command's group has ended before the wait, so its end cannot be what prompts a scan.
+        // Here the command's group ends before the wait, so only the call of `setsid` can trigger a scan.
         "bash -c 'set -m; (sh leave &) & wait'",
-        // The orphan's child stays in the session, but leaves the job together with its parent.
+        // The orphan's child stays in the session, but no longer belongs to the job once its parent has
+        // called `setsid`.
         "bash -c 'set -m; (sh -c \"./worker child & . ./leave\" &) & wait'; started child",
     ];
     in_parallel(cases, |script| {
@@ -100,7 +102,8 @@ fn wait_holds_the_lock_if_a_known_orphan_starts_another_and_exits() {
 #[test]
 fn stopping_the_job_reaches_groups_that_started_during_the_wait() {
     let request_stop: fn(&Run) = |run| run.process.signal(Signal::TERM);
-    // If `--kill-after` exceeds a third of the TTL, `--at-most` sends its first SIGTERM from another place.
+    // If `--kill-after` exceeds a third of the TTL, the first SIGTERM for `--at-most` comes from
+    // `terminate_at_time_limit` instead of `Supervisor::stop`.
     let cases = [
         ("", request_stop, 143),
         ("--at-most 3s", |_| {}, 124),

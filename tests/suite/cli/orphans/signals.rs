@@ -60,15 +60,16 @@ fn watchdog_stops_the_orphans_if_redlock_is_killed() {
 /// watchdog must not mistake the worker for a daemon.
 #[test]
 fn watchdog_stops_a_worker_in_another_session_if_redlock_is_killed_after_ctrl_z() {
-    // The kernel sends no SIGHUP if a process in the same session adopts the group, so start a new session.
+    // Start `redlock` in a new session. If its children were reparented within their own session, the
+    // suspended group would not become an orphaned process group, and the kernel would send no SIGHUP.
     let in_new_session = |line: CommandLine| line.wrapped_in(r#"exec setsid "$@""#);
     in_parallel([("exit", WAITING), ("wait", "started the command")], |(ending, message)| {
         let script = format!("other_session; echo $! >parent; {ending}");
         let mut run = Run::start_with("--orphans wait --verbose --ttl 12s", &script, in_new_session);
         let parent = run.process.wait_for("parent");
         run.wait_for_message(message);
-        // The watchdog acts when its input closes. Keep that pipe open until the parent has died, or the
-        // watchdog could find the worker through its parent.
+        // The watchdog acts when its input closes. Keep that pipe open until the worker's parent has died.
+        // Otherwise, the watchdog could find the worker through that parent.
         let watchdog = helper_of(&run.process, "watchdog").unwrap();
         let pipe = File::options().write(true).open(format!("/proc/{watchdog}/fd/0")).unwrap();
         run.suspend();
@@ -173,7 +174,8 @@ fn sigcont_resumes_no_orphan_outside_the_commands_group() {
     assert!(soon(|| state_of(&worker) == "T"));
     run.process.signal(Signal::CONT);
     run.wait_for_message("forwarding SIGCONT");
-    // `redlock` prints the message before it sends a signal. The next message shows that it has finished.
+    // `redlock` prints "forwarding" before it sends the signal, so send SIGWINCH too. The message for
+    // SIGWINCH shows that SIGCONT has been handled.
     run.process.signal(Signal::WINCH);
     run.wait_for_message("forwarding SIGWINCH");
     assert_eq!(state_of(&worker), "T");
