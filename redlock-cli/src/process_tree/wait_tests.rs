@@ -151,19 +151,24 @@ fn process_that_joins_a_zombies_group_gets_the_signal() {
 /// must therefore return `false` for a group that `signal_orphans` did not signal.
 #[test]
 fn worker_that_reuses_the_commands_group_id_does_not_delay_sigterm() {
-    for is_checked_before_reuse in [true, false] {
+    for (is_checked, has_leader) in [(false, true), (false, false), (true, true), (true, false)] {
         let (mut wait, member) = wait_with_last_member(false);
         assert!(wait.tree.may_be_handling(Signal::TERM));
         drop(member);
-        if is_checked_before_reuse {
+        if is_checked {
             assert!(wait.check());
         }
-        let mut worker = Group::start();
-        wait.tree.job.command = worker.target();
+        let leader = Group::start();
+        let mut worker = join(leader.target());
+        wait.tree.job.command = leader.target();
+        let _leader = has_leader.then_some(leader);
         wait.tree.members.insert(worker.leader().id);
         wait.tree.scan();
         assert_eq!(wait.tree.remaining(), Some(worker.target()));
         let is_awaited = wait.tree.may_be_handling(Signal::TERM);
-        assert!(!is_awaited || wait.signal_reaches(&mut worker), "checked: {is_checked_before_reuse}");
+        assert!(
+            !is_awaited || wait.signal_reaches(&mut worker),
+            "checked: {is_checked}, leader: {has_leader}"
+        );
     }
 }

@@ -122,10 +122,11 @@ fn stopping_the_job_reaches_groups_that_started_during_the_wait() {
         }
         stop(&run);
         for worker in late_workers {
-            assert_eq!(run.process.wait_for(&format!("{worker}.signals")), "TERM", "{code} {options}");
+            run.process.wait_for(&format!("{worker}.signals"));
             fs::remove_file(run.process.path(worker)).unwrap();
         }
         fs::remove_file(run.process.path("known")).unwrap();
-        run.assert_exits_with(code);
+        let messages = run.assert_exits_with(code);
+        assert_eq!(late_workers.map(|worker| run.signals_of(worker)), ["TERM\n"; 2], "{options}: {messages}");
     });
 }
