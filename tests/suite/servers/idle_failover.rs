@@ -17,6 +17,8 @@ use redlock_tests::{
 use rstest::rstest;
 
 const TTL: Duration = Duration::from_secs(600);
+/// The upper limit of a lock manager's reconnection backoff.
+const MAX_RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Five processes of one service, each of which will make a different call after the failover.
 struct IdleService {
@@ -74,6 +76,9 @@ async fn assert_survives(clients: &[Client], fail_over: impl FnOnce()) {
     for client in clients {
         services.push(IdleService::start(client).await);
     }
+    // Let the reconnection backoff pass, as it would in an idle service. During the backoff, a lock manager
+    // keeps its connection even after `READONLY`, and a fast machine can finish the failover in that time.
+    tokio::time::sleep(MAX_RECONNECT_BACKOFF).await;
     fail_over();
     let mut failed = Vec::new();
     for service in services {
