@@ -49,6 +49,28 @@ fn using_fails_if_blocking_work_outlasts_the_lock() {
     );
 }
 
+/// A batch that checks `is_valid()` needs no error of its own, as docs/options.md says.
+#[test]
+fn work_that_stops_at_an_invalid_lease_does_not_succeed() {
+    for max_hold in [ms(500), s(60)] {
+        Harness::new(3).test(async |harness| {
+            let batch = |lease: Lease| {
+                while lease.is_valid() {
+                    harness.runtime.stall(ms(100));
+                }
+            };
+            let lock = |name| harness.redlock().lock(name, s(1)).max_hold(max_hold);
+            let result = lock("x").using(async |lease| batch(lease)).await;
+            assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+
+            let guard = lock("y").await.unwrap().keep_alive();
+            batch(guard.lease());
+            let result = guard.unlock().await;
+            assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+        });
+    }
+}
+
 #[test]
 fn using_fails_if_the_keys_were_deleted_during_the_work() {
     run_last_step(
@@ -154,14 +176,29 @@ fn resent_release_that_finds_no_keys_after_a_restart_reports_the_loss() {
     }
 }
 
-/// The server restarted with its keys and then confirmed an extension, so the restart explains nothing.
+#[test]
+fn resent_release_is_unconfirmed_on_a_server_that_reloaded_its_keys() {
+    for nodes in [1, 3] {
+        Harness::new(nodes).test(async |harness| {
+            let redlock = harness.redlock_over(|node| with_broken_release(node, true, false));
+            let lock = redlock.lock("x", s(10)).await.unwrap();
+            harness.nodes.iter().for_each(MemoryBackend::shut_down);
+            harness.nodes.iter().for_each(MemoryBackend::start);
+            let error = lock.unlock().await.unwrap_err();
+            assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        });
+    }
+}
+
+/// The server restarted from a snapshot and then confirmed an extension, so the restart explains nothing.
 #[test]
 fn resent_release_is_unconfirmed_on_the_process_that_last_had_the_keys() {
     Harness::new(1).test(async |harness| {
         let redlock = harness.redlock_over(|node| with_broken_release(node, true, false));
         let mut lock = redlock.lock("x", s(10)).await.unwrap();
-        harness.nodes[0].shut_down();
-        harness.nodes[0].start();
+        let value = harness.nodes[0].get("x").unwrap();
+        harness.nodes[0].restart_empty();
+        harness.nodes[0].set("x", value, s(10));
         lock.extend(s(10)).await.unwrap();
         let error = lock.unlock().await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");
