@@ -2,7 +2,8 @@
 //! holders.
 //!
 //! The guard needs another server that still has the lock, started at least 5 s before the restart, and
-//! answers in time. Always restarting the same server, with no other fault on the network, ensures that.
+//! answers in time and without an error. To ensure that, this module always restarts the same server, and
+//! injects no other fault until the locks that the server forgot have expired.
 
 use std::{
     thread,
@@ -11,7 +12,7 @@ use std::{
 
 use rand::{RngExt, rngs::ChaCha8Rng, seq::SliceRandom};
 
-use super::{Fault, Fleet, InjectedFault, history::now};
+use super::{Fault, Fleet, InjectedFault, history::now, worker::TTL_MS};
 
 /// Waits until the servers are old enough, and then restarts one of them repeatedly for `length`. Does
 /// nothing with fewer than three servers.
@@ -34,7 +35,8 @@ pub(super) fn inject(fleet: &Fleet, mut rng: ChaCha8Rng, length: Duration) -> Ve
         let mut worker = fleet.worker(rng.random_range(0..fleet.workers.len()));
         worker.kill();
         worker.start();
-        thread::sleep(Duration::from_millis(rng.random_range(500..1_500)));
+        // A server that is out of memory cannot object, so the next round must wait for the longest TTL.
+        thread::sleep(Duration::from_millis(TTL_MS.end));
         injected.push(InjectedFault {
             fault: Fault::Forget,
             from,

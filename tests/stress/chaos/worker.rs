@@ -6,6 +6,7 @@ use std::{
     ffi::OsString,
     fs::{self, File},
     io::{self, Read},
+    ops::Range,
     path::{Path, PathBuf},
     process,
     sync::{
@@ -26,6 +27,9 @@ use super::{
     record,
 };
 use crate::harness::adapter::Adapter;
+
+/// The range of the workers' TTLs, in milliseconds.
+pub(super) const TTL_MS: Range<u64> = 300..2_000;
 
 /// The settings of one worker, which the parent process passes on the command line.
 #[derive(Clone, Debug)]
@@ -139,7 +143,7 @@ impl<'a> Worker<'a> {
     pub(crate) async fn operation(&mut self) -> io::Result<()> {
         self.hold += 1;
         let resource = self.rng.random_range(0..self.config.records);
-        let ttl = Duration::from_millis(self.rng.random_range(300..2_000));
+        let ttl = Duration::from_millis(self.rng.random_range(TTL_MS));
         let since = now();
         let name = match self.config.broken {
             // Deliberate bug: no other worker locks this name, so the record is unprotected.
@@ -189,7 +193,7 @@ impl<'a> Worker<'a> {
         let read = record::read(&self.config.folder, resource)?;
         self.think(0..60).await;
         while self.rng.random_bool(0.3) {
-            let ttl = Duration::from_millis(self.rng.random_range(300..2_000));
+            let ttl = Duration::from_millis(self.rng.random_range(TTL_MS));
             let since = now();
             match lock.extend(ttl).await {
                 Ok(()) => {
@@ -239,7 +243,7 @@ impl<'a> Worker<'a> {
         self.history.log(self.hold, Event::Asked { what, since, outcome, failed })
     }
 
-    async fn think(&mut self, millis: std::ops::Range<u64>) {
+    async fn think(&mut self, millis: Range<u64>) {
         let millis = self.rng.random_range(millis);
         tokio::time::sleep(Duration::from_millis(millis)).await;
     }
