@@ -3,7 +3,7 @@
 //!
 //! The guard needs another server that still has the lock, started at least 5 s before the restart, and
 //! answers in time and without an error. To ensure that, this module always restarts the same server, and
-//! injects no other fault until the locks that the server forgot have expired.
+//! injects no other fault until the locks that the server forgot have expired or been extended.
 
 use std::{
     thread,
@@ -35,7 +35,7 @@ pub(super) fn inject(fleet: &Fleet, mut rng: ChaCha8Rng, length: Duration) -> Ve
         let mut worker = fleet.worker(rng.random_range(0..fleet.workers.len()));
         worker.kill();
         worker.start();
-        // A server that is out of memory cannot object, so the next round must wait for the longest TTL.
+        // The next round fills servers' memory, and such servers cannot object, so wait for the longest TTL.
         thread::sleep(Duration::from_millis(TTL_MS.end));
         injected.push(InjectedFault {
             fault: Fault::Forget,
