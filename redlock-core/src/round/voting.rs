@@ -59,8 +59,7 @@ impl Sent {
         let (server, lifetime) = node.identify(self.at);
         let is_grant = matches!(reply.outcome, NodeOutcome::Granted);
         if is_grant {
-            let generation = lifetime.as_ref().and_then(|lifetime| lifetime.generation);
-            ledger.record_generation(node.position, generation);
+            ledger.record_process(node.position, lifetime.as_ref().and_then(|lifetime| lifetime.number));
         }
         reply.standing.lifetime = lifetime;
         let check_new = |ttl| {
@@ -97,17 +96,19 @@ impl Sent {
     /// Returns whether the first try of a resent request may be the reason why the keys are missing.
     pub(super) fn may_have_removed_the_keys(self, request: &Request, node: &Node) -> bool {
         match request.action {
-            // After a failover, or a restart without an append-only file, the keys count as lost.
-            Action::Release | Action::RetryRelease => !self.server_may_have_forgotten(request, node),
+            // After a restart or a failover, the keys count as lost. Even a reloaded append-only file may have
+            // lacked them.
+            Action::Release | Action::RetryRelease => !self.reached_another_process(request, node),
             Action::Shorten(ttl) => node.settings.now() >= self.at + node.settings.drift.validity(ttl),
             _ => false,
         }
     }
 
-    /// Returns whether the server may have forgotten locks since it last confirmed the keys.
-    fn server_may_have_forgotten(self, request: &Request, node: &Node) -> bool {
-        let now = node.identify(self.at).1.and_then(|lifetime| lifetime.generation);
-        now.zip(request.claim.ledger.generation(node.position)).is_some_and(|(now, before)| now != before)
+    /// Returns whether the server process that has just replied is known to differ from the process that had
+    /// the keys.
+    fn reached_another_process(self, request: &Request, node: &Node) -> bool {
+        let now = node.identify(self.at).1.and_then(|lifetime| lifetime.number);
+        now.zip(request.claim.ledger.process(node.position)).is_some_and(|(now, before)| now != before)
     }
 
     /// Returns whether the request may have used another runtime's connection, because its `RuntimeId` has

@@ -33,17 +33,16 @@ pub(crate) struct ServerHistory {
     last_reply: Option<Instant>,
     /// The assumptions about a server that has replied since then, but has not been identified yet.
     unidentified: Option<Arc<Lifetime>>,
-    /// The `generation` of the newest identified process.
-    generation: u32,
+    /// How many identified processes the node has had.
+    processes: u32,
 }
 
 /// What a lock manager knows about one server process.
 #[derive(Debug)]
 pub struct Lifetime {
     server: Arc<ServerInfo>,
-    /// A number that changes whenever the node may have lost its keys, or `None` if the process has not been
-    /// identified. A process that has reloaded its append-only file continues the previous generation.
-    pub(crate) generation: Option<u32>,
+    /// The process's number among those of its node, or `None` if the process has not been identified.
+    pub(crate) number: Option<u32>,
     /// When the process started, or `None` if that is unknown or was long ago.
     pub(crate) start: Option<Start>,
     /// The evidence that the process may lack locks that the node has granted.
@@ -112,8 +111,8 @@ impl ServerHistory {
         let start = Some(Start { latest: now, peers_until: None });
         let gap = self.last_reply.map(|_| Gap { until: now, is_failover: false });
         let first = self.unidentified.take().filter(|_| gap.is_none());
-        let lifetime = first
-            .unwrap_or_else(|| Arc::new(Lifetime { server: Arc::default(), generation: None, start, gap }));
+        let lifetime =
+            first.unwrap_or_else(|| Arc::new(Lifetime { server: Arc::default(), number: None, start, gap }));
         self.unidentified.insert(lifetime).clone()
     }
 
@@ -133,12 +132,12 @@ impl ServerHistory {
             (None, Some(StartedFrom::Snapshot)) => uptime.and(restart),
             (None, _) => None,
         };
-        self.generation = self.generation.wrapping_add(u32::from(gap.is_some()));
         // An append-only file cannot bring back the locks that the previous process had already forgotten.
         let gap = gap.max(self.lifetimes.last().and_then(|previous| previous.gap));
         let delay = server.clock.map_or(Duration::ZERO, |it| it.answered.saturating_duration_since(it.asked));
         let start = uptime.and(started).map(|latest| Start::new(latest, delay));
-        Lifetime { server: server.clone(), generation: Some(self.generation), start, gap }
+        self.processes = self.processes.wrapping_add(1);
+        Lifetime { server: server.clone(), number: Some(self.processes), start, gap }
     }
 }
 

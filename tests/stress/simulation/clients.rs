@@ -237,7 +237,8 @@ impl Client {
         let (client, rules) = (self.number, self.world.rules());
         match unlocked {
             // Unless the nodes may lose keys, the checker has verified that a quorum has the keys of every
-            // valid lock. However, a release that the network repeats can report that they are missing.
+            // valid lock. However, a release that the network repeats, or that the client resends to a
+            // restarted node, can report that they are missing.
             Err(Error::Lost(report)) => assert!(
                 !ending.is_valid
                     || rules.assumptions_broken

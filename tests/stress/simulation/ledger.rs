@@ -19,7 +19,7 @@ pub(super) struct Ledger {
     links: BTreeMap<(usize, usize), Link>,
     /// Lock tokens whose keys the client deliberately lets expire.
     abandoned: BTreeSet<String>,
-    /// How many releases the network has repeated without their client's knowledge.
+    /// How many releases were repeated in such a way that their client cannot account for the missing keys.
     pub(super) repeated_releases: u64,
 }
 
@@ -81,6 +81,15 @@ impl Ledger {
     /// Records that the network repeats a request without its client's knowledge.
     pub(super) fn record_repeated(&mut self, request: &Request) {
         self.repeated_releases += u64::from(matches!(request.verb, Verb::Release));
+    }
+
+    /// Records that a server process that started at `started_at` has executed a request, but that the reply
+    /// is lost. If the server has restarted since the lock's attempt, the client resends a release and blames
+    /// the restart for the missing keys.
+    pub(super) fn record_lost_reply(&mut self, request: &Request, started_at: Duration) {
+        if self.logs.get(request.token.as_str()).is_some_and(|log| log.began < started_at) {
+            self.record_repeated(request);
+        }
     }
 
     /// Records that the network will deliver a request, although possibly late.

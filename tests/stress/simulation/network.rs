@@ -377,6 +377,7 @@ impl Network {
             return;
         }
         if lost {
+            self.ledger(|ledger| ledger.record_lost_reply(&message.request, server.started_at()));
             return;
         }
         gate.until_open().await;

@@ -176,29 +176,29 @@ fn resent_release_that_finds_no_keys_after_a_restart_reports_the_loss() {
     }
 }
 
+/// The lock was intact, but the client cannot tell this case from an append-only file that lacked the keys.
 #[test]
-fn resent_release_is_unconfirmed_on_a_server_that_reloaded_its_keys() {
+fn resent_release_reports_a_loss_even_if_the_server_reloaded_its_keys() {
     for nodes in [1, 3] {
         Harness::new(nodes).test(async |harness| {
             let redlock = harness.redlock_over(|node| with_broken_release(node, true, false));
             let lock = redlock.lock("x", s(10)).await.unwrap();
             harness.nodes.iter().for_each(MemoryBackend::shut_down);
             harness.nodes.iter().for_each(MemoryBackend::start);
-            let error = lock.unlock().await.unwrap_err();
-            assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+            assert_eq!(loss_cause(lock.unlock().await), LossCause::KeysGone);
         });
     }
 }
 
-/// The server restarted from a snapshot and then confirmed an extension, so the restart explains nothing.
+/// The server restarted with its keys and then confirmed an extension, so the restart cannot be why the keys
+/// are missing.
 #[test]
 fn resent_release_is_unconfirmed_on_the_process_that_last_had_the_keys() {
     Harness::new(1).test(async |harness| {
         let redlock = harness.redlock_over(|node| with_broken_release(node, true, false));
         let mut lock = redlock.lock("x", s(10)).await.unwrap();
-        let value = harness.nodes[0].get("x").unwrap();
-        harness.nodes[0].restart_empty();
-        harness.nodes[0].set("x", value, s(10));
+        harness.nodes[0].shut_down();
+        harness.nodes[0].start();
         lock.extend(s(10)).await.unwrap();
         let error = lock.unlock().await.unwrap_err();
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");

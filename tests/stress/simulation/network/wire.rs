@@ -44,6 +44,11 @@ impl ServerProcess {
         let backend = &network.0.nodes[node];
         Self { info: backend.server(), uptime: backend.uptime(), found_at: network.0.runtime.elapsed() }
     }
+
+    /// Returns when the process started, which is zero for a node's first process.
+    pub(super) fn started_at(&self) -> Duration {
+        self.uptime.as_ref().map_or(Duration::ZERO, |uptime| self.found_at.saturating_sub(*uptime))
+    }
 }
 
 impl Wire {
