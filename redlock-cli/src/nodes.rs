@@ -20,6 +20,7 @@ use crate::{
 
 /// Creates a backend for each node in the arguments or the environment, using the TLS options if any were
 /// given.
+#[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS files cause warnings"))]
 pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<RedisBackend>, Failure> {
     let env_value = match env::var(NODES_VARIABLE) {
         Ok(env_value) => env_value,
