@@ -49,7 +49,7 @@ fn using_fails_if_blocking_work_outlasts_the_lock() {
     );
 }
 
-/// A batch that checks `is_valid()` needs no error of its own, as docs/options.md says.
+/// docs/options.md promises that a batch that stops at an invalid lease cannot look complete.
 #[test]
 fn work_that_stops_at_an_invalid_lease_does_not_succeed() {
     for max_hold in [ms(500), s(60)] {
