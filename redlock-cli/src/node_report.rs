@@ -6,7 +6,6 @@ use std::{sync::Arc, time::Duration};
 
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, NodeOutcome,
-    admission::{Answer, Witness},
     node::{ServerClock, ServerInfo, ServerRisk, ServerRole},
 };
 use serde_json::{Value, json};
@@ -119,11 +118,6 @@ impl NodeReport {
 
     pub(crate) fn name(&self) -> &str {
         &self.facts.name
-    }
-
-    /// Describes the node's part in an attempt, for the second rule of the default restart guard.
-    pub(crate) fn witness(&self, answer: Answer) -> Witness {
-        Witness::new(self.facts.standing.lifetime.as_deref(), answer)
     }
 
     /// Returns whether the node can vote and has no warnings.

@@ -1,14 +1,11 @@
 //! Asks the library's admission rules whether a node would vote on a new lock, so that the messages of
 //! `redlock run` and the report of `redlock status` agree with what the lock manager does.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, LockBackend, RedisBackend,
-    admission::{Admission, Lifetime, Voter},
+    admission::{Admission, Voter},
 };
 
 /// Whether a node's server may vote on a new lock.
@@ -18,8 +15,6 @@ pub(crate) struct Standing {
     pub(crate) no_vote: Option<BackendError>,
     /// How much longer the restart guard keeps the server from voting, if that is the reason.
     pub(crate) wait: Option<Duration>,
-    /// What the default restart guard knows about the server, or `None` if that guard does not apply.
-    pub(crate) lifetime: Option<Arc<Lifetime>>,
 }
 
 impl Standing {
@@ -43,6 +38,6 @@ impl Standing {
             None => lifetime.as_ref().and_then(|lifetime| lifetime.votes_in(ttl, now)),
         };
         let is_temporary = no_vote.as_ref().is_some_and(|it| it.kind() == BackendErrorKind::Transient);
-        Self { no_vote, wait: wait.filter(|_| is_temporary), lifetime }
+        Self { no_vote, wait: wait.filter(|_| is_temporary) }
     }
 }

@@ -168,7 +168,6 @@ mod in_memory {
     mod memory_backend;
     mod min_hold;
     pub(crate) mod notes;
-    mod objections;
     pub(crate) mod odd_nodes;
     mod outages;
     mod overload;

@@ -3,7 +3,7 @@
 //! Users see these values in errors and in `Lock::replies`. The lock manager converts each outcome into a
 //! vote, and counts the votes to decide whether the request has a quorum.
 
-use std::{fmt, num::NonZeroU64, sync::Arc, time::Duration};
+use std::{fmt, num::NonZeroU64, sync::Arc};
 
 use crate::{
     backend::{AcquireReply, BackendError, BackendErrorKind, ReleaseReply, inspect::HolderPrefix},
@@ -43,8 +43,6 @@ pub(crate) struct Standing {
     pub(crate) lifetime: Option<Arc<Lifetime>>,
     /// Why the node may not vote, if it has granted or refused a new lock.
     pub(crate) no_vote: Option<BackendError>,
-    /// How long the client waited in vain, if the request timed out.
-    pub(crate) silence: Option<Duration>,
 }
 
 impl NodeReply {

@@ -9,11 +9,10 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::Arc,
     task::{Context, Poll},
-    time::{Duration, Instant},
 };
 
 use crate::{
-    backend::{BackendError, BackendErrorKind},
+    backend::BackendError,
     error::reply::{NodeOutcome, NodeReply},
     round::{
         node::{InFlightRequest, Node},
@@ -117,7 +116,6 @@ impl<'a> NodeRequest<'a> {
         {
             return self.poll(round_sent, cx);
         }
-        started.record_missing_reply(node, request, sent.at, &mut reply);
         if let Some(error) = unknown {
             reply = node.failed(error);
         }
@@ -143,15 +141,7 @@ impl<'a> NodeRequest<'a> {
             }
             self.node.backend.timed_out(self.request.timeout)
         }));
-        let mut reply =
-            self.node.failed(timeout_error.unwrap_or_else(|panic| BackendError::panicked(&*panic)));
-        if let Some(started) = &self.started {
-            let length =
-                if started.in_flight.origin.has_moved() { Duration::ZERO } else { self.request.timeout };
-            self.node.record_silence(length, &started.in_flight);
-            reply.standing.silence = Some(length);
-        }
-        self.finish(reply)
+        self.finish(self.node.failed(timeout_error.unwrap_or_else(|panic| BackendError::panicked(&*panic))))
     }
 
     /// Records the reply in the node's health, in the telemetry and in the ledger.
@@ -173,21 +163,6 @@ impl<'a> NodeRequest<'a> {
         let was_interrupted = (needs_release || needs_shortening)
             && started.as_ref().is_some_and(|started| started.in_flight.origin.has_ended());
         Finished { reply, needs_release, was_interrupted }
-    }
-}
-
-impl Started<'_> {
-    /// Records the node's silence for the restart guard, if the backend's `reply` says that no answer came.
-    fn record_missing_reply(&self, node: &Node, request: &Request, sent: Instant, reply: &mut NodeReply) {
-        if let NodeOutcome::Failed(error) = &reply.outcome
-            && error.kind() == BackendErrorKind::Indeterminate
-        {
-            // A backend may enforce the timeout itself, and its timer may fire first. Any other error means
-            // that the connection failed, which is as conclusive as the longest timeout.
-            let has_timed_out = !error.is_unsent() && node.settings.now() >= sent + request.timeout / 2;
-            reply.standing.silence = has_timed_out.then_some(request.timeout);
-            node.record_silence(reply.standing.silence.unwrap_or(Duration::MAX), &self.in_flight);
-        }
     }
 }
 

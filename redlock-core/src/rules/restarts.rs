@@ -1,5 +1,5 @@
 //! Decides how long a server must wait before it votes on new locks, if there is evidence that it has
-//! forgotten locks. This is the first rule of the default restart guard, and `objections.rs` has the second.
+//! forgotten locks. This is the default restart guard.
 //!
 //! A client cannot tell a first start from a restart that left no trace, and new servers must work at once.
 //! A server therefore waits only in these cases:
@@ -43,19 +43,8 @@ pub struct Lifetime {
     server: Arc<ServerInfo>,
     /// The process's number among those of its node, or `None` if the process has not been identified.
     pub(crate) number: Option<u32>,
-    /// When the process started, or `None` if that is unknown or was long ago.
-    pub(crate) start: Option<Start>,
     /// The evidence that the process may lack locks that the node has granted.
     pub(crate) gap: Option<Gap>,
-}
-
-/// The time at which a server process started.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Start {
-    /// The process started no later than this.
-    pub(crate) latest: Instant,
-    /// Another process counts as younger if its `latest` is after this time, or if this is `None`.
-    pub(crate) peers_until: Option<Instant>,
 }
 
 /// A server may lack the locks that were granted before `until`.
@@ -104,15 +93,13 @@ impl ServerHistory {
 
     /// Records a reply at `now` from a server that the backend has not identified yet.
     ///
-    /// The server counts as both young and older. If the node has had an identified server, every such reply
-    /// counts as a new restart. Otherwise the node's server may never report an ID, so it does not wait, and
-    /// its youth dates from the first reply.
+    /// If the node has had an identified server, every such reply
+    /// counts as a new restart. Otherwise the node's server may never report an ID, so it does not wait.
     pub(crate) fn record_unidentified(&mut self, now: Instant) -> Arc<Lifetime> {
-        let start = Some(Start { latest: now, peers_until: None });
         let gap = self.last_reply.map(|_| Gap { until: now, is_failover: false });
         let first = self.unidentified.take().filter(|_| gap.is_none());
         let lifetime =
-            first.unwrap_or_else(|| Arc::new(Lifetime { server: Arc::default(), number: None, start, gap }));
+            first.unwrap_or_else(|| Arc::new(Lifetime { server: Arc::default(), number: None, gap }));
         self.unidentified.insert(lifetime).clone()
     }
 
@@ -134,18 +121,8 @@ impl ServerHistory {
         };
         // An append-only file cannot bring back the locks that the previous process had already forgotten.
         let gap = gap.max(self.lifetimes.last().and_then(|previous| previous.gap));
-        let delay = server.clock.map_or(Duration::ZERO, |it| it.answered.saturating_duration_since(it.asked));
-        let start = uptime.and(started).map(|latest| Start::new(latest, delay));
         self.processes = self.processes.wrapping_add(1);
-        Lifetime { server: server.clone(), number: Some(self.processes), start, gap }
-    }
-}
-
-impl Start {
-    /// Creates the estimate for a server that took `delay` to report its uptime. A slow reply makes `latest`
-    /// later by up to that much, so the server may be older than it seems.
-    pub(crate) fn new(latest: Instant, delay: Duration) -> Self {
-        Self { latest, peers_until: (latest + START_UNCERTAINTY).checked_sub(delay) }
+        Lifetime { server: server.clone(), number: Some(self.processes), gap }
     }
 }
 
@@ -171,9 +148,6 @@ impl Lifetime {
 
 /// The longest wait. Without a limit, a harmless restart would lock a daily job out for a day.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// Servers that started within this time of each other are equally old. A server reports its uptime in whole
-/// seconds, so the client's estimate of its start can be up to 2 s late.
-const START_UNCERTAINTY: Duration = Duration::from_millis(2_500);
 /// How many server processes a node remembers.
 const MAX_LIFETIMES: usize = 64;
 

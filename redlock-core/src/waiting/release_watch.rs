@@ -3,29 +3,17 @@
 //! The watch asks each node to report when the keys are free, and completes once enough nodes have done so to
 //! form a quorum. It then sleeps for the backoff that [`Contention`] chooses, so that other waiters can go
 //! first. A notification is only a hint. The call still has to acquire the lock with an ordinary attempt.
-//!
-//! If the free nodes depend on a young server, the watch also waits for the older servers, because they would
-//! object to the attempt.
 
 use std::time::Duration;
 
-use futures_util::{
-    FutureExt as _,
-    stream::{FuturesUnordered, StreamExt as _},
-};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::{
-    acquire_params::AcquireParams,
     backend::watch::Watch,
     error::reply::{NodeOutcome, NodeReply},
     resources::Resources,
     round::nodes::Nodes,
-    rules::{
-        backoff::Contention,
-        drift::MAX_TTL,
-        objections::{Answer, Hearing, Witness, hear},
-        quorum::quorum,
-    },
+    rules::{backoff::Contention, drift::MAX_TTL, quorum::quorum},
 };
 
 /// Watches a set of resources. Each wait returns `false` as soon as too few nodes can send notifications to
@@ -35,15 +23,13 @@ pub(crate) struct ReleaseWatch<'a> {
     watch: Watch<'a>,
     /// The number of nodes that must grant an attempt.
     needed: usize,
-    /// The TTL of the keys that the next attempt will write.
-    ttl: Duration,
 }
 
 impl<'a> ReleaseWatch<'a> {
-    pub(crate) fn new(nodes: &'a Nodes, names: &'a Resources, params: &AcquireParams) -> Self {
-        let needed = if params.fenced { nodes.fence_quorum() } else { quorum(nodes.len()) };
+    pub(crate) fn new(nodes: &'a Nodes, names: &'a Resources, fenced: bool) -> Self {
+        let needed = if fenced { nodes.fence_quorum() } else { quorum(nodes.len()) };
         // Use the longest timeout, because the caller drops the watch when its retry delay ends.
-        Self { nodes, watch: Watch::new(names, MAX_TTL), needed, ttl: params.key_ttl.get() }
+        Self { nodes, watch: Watch::new(names, MAX_TTL), needed }
     }
 
     /// Waits for a release after a failed attempt that received `replies`, and then backs off if there is
@@ -88,7 +74,7 @@ impl<'a> ReleaseWatch<'a> {
         Self { watch: self.watch.sharing(), ..self }.until_quorum_free(&[], Duration::ZERO).await
     }
 
-    /// Waits until the keys are free on a quorum of the nodes, and on every older server that could object.
+    /// Waits until the keys are free on a quorum of the nodes.
     ///
     /// A node that granted the last attempt counts as free, and a node that failed is not watched. A change
     /// to the keys within `eager_window` is trusted to be a release. After that time, the watch reads the
@@ -104,36 +90,12 @@ impl<'a> ReleaseWatch<'a> {
                 }
             }
         };
-        let watch = |node| is_free(node).map(move |is_free| is_free.then_some(node));
-        let mut watching: FuturesUnordered<_> = (0..self.nodes.len()).map(watch).collect();
-        let mut free = Vec::new();
-        while free.len() + watching.len() >= self.needed
-            && let Some(node) = watching.next().await
-        {
-            free.extend(node);
-            if free.len() >= self.needed && !self.expects_objection(&free, replies) {
-                return true;
-            }
+        let mut watching: FuturesUnordered<_> = (0..self.nodes.len()).map(is_free).collect();
+        let mut missing = self.needed;
+        while (1..=watching.len()).contains(&missing) {
+            missing -= usize::from(watching.next().await == Some(true));
         }
-        false
-    }
-
-    /// Returns whether an older server would object to an attempt that only the `free` nodes grant.
-    fn expects_objection(&self, free: &[usize], replies: &[NodeReply]) -> bool {
-        let witness = |position: usize| {
-            let (node, outcome) = (self.nodes.get(position), replies.get(position).map(|it| &it.outcome));
-            let answer = if free.contains(&position) {
-                Answer::Granted
-            } else if node.is_unresponsive() || matches!(outcome, Some(NodeOutcome::Failed(_))) {
-                Answer::Abstained
-            } else {
-                Answer::Refused
-            };
-            Witness::new(node.voter.latest().as_deref(), answer)
-        };
-        let witnesses = || (0..self.nodes.len()).map(witness).collect::<Vec<_>>();
-        self.nodes.admission().has_default_guard()
-            && hear(&witnesses(), self.ttl, self.nodes.now()) == Hearing::Objected
+        missing == 0
     }
 }
 

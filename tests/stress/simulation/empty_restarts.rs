@@ -1,8 +1,5 @@
 //! Checks the guarantee of the default restart guard: one client holds a lock, servers restart without their
 //! data, and two competitors keep trying to acquire that lock.
-//!
-//! Each seed meets the conditions of one [`GuardRule`], and usually breaks the conditions of the other rule.
-//! Two holders are therefore always a bug, and neither rule can hide a bug in the other.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -34,8 +31,6 @@ mod competitor;
 pub struct EmptyRestarts {
     /// The seed for all random choices.
     pub seed: u64,
-    /// The rule that must protect the held lock.
-    pub rule: GuardRule,
     /// The number of servers.
     pub servers: usize,
     /// The kind of the held lock.
@@ -44,17 +39,6 @@ pub struct EmptyRestarts {
     pub ttl: Duration,
     /// Whether the clients turn the guard off, to show that the check can fail.
     pub trusts_restarts: bool,
-}
-
-/// A rule of the default restart guard.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum GuardRule {
-    /// A restarted server waits before it votes. The competitors have had a reply from every server, and
-    /// their TTLs are at least the holder's. They cannot reach the servers that keep the lock.
-    Wait,
-    /// An older server objects. That server, the *witness*, keeps the lock and answers within the node
-    /// timeout. The competitors are new, or their TTLs may be too short for the wait to protect the lock.
-    Objection,
 }
 
 /// A way to request a lock.
@@ -88,14 +72,9 @@ impl EmptyRestarts {
     #[must_use]
     pub fn random(seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(!seed);
-        // A single server has no witness, and the wait protects no TTL above a minute.
-        let (rule, servers, ttls) = if rng.random_bool(0.4) {
-            (GuardRule::Wait, &[1, 3, 5][..], &[2, 10, 60][..])
-        } else {
-            (GuardRule::Objection, &[3, 5][..], &[2, 10, 60, 300][..])
-        };
-        let (servers, held) = (pick(servers, &mut rng), pick(&LockKind::ALL, &mut rng));
-        Self { seed, rule, servers, held, ttl: s(pick(ttls, &mut rng)), trusts_restarts: false }
+        let (servers, held) = (pick(&[1, 3, 5], &mut rng), pick(&LockKind::ALL, &mut rng));
+        // The guard protects no TTL above a minute.
+        Self { seed, servers, held, ttl: s(pick(&[2, 10, 60], &mut rng)), trusts_restarts: false }
     }
 
     /// Runs the scenario, and returns what the competitors' calls met.
@@ -130,20 +109,14 @@ struct Scene<'a> {
 #[allow(clippy::future_not_send, reason = "the simulation runs on one thread")]
 impl Scene<'_> {
     async fn play(&self) -> Result<GuardCounts, Violation> {
-        let EmptyRestarts { rule, held, ttl, .. } = self.plan;
+        let EmptyRestarts { held, ttl, .. } = self.plan;
         let mut nodes: Vec<usize> = (0..self.servers.len()).collect();
         nodes.shuffle(&mut *self.rng.borrow_mut());
-        // The first node is the witness, if there is one. The holder cannot reach the last few nodes.
-        let (witness, missed) = (nodes[0], self.rng.borrow_mut().random_range(0..=nodes.len() / 2));
+        // The holder cannot reach the last few nodes.
+        let missed = self.rng.borrow_mut().random_range(0..=nodes.len() / 2);
         nodes.iter().rev().take(missed).for_each(|node| self.cut(HOLDER, *node));
 
-        // A witness that was down is young too, and the competitors remember a silence that proves nothing.
-        if rule == GuardRule::Objection && self.chance(0.5) {
-            self.servers[witness].shut_down();
-        }
         let competitors = join_all(COMPETITORS.map(|client| Competitor::new(self, client))).await;
-        self.servers[witness].start();
-        self.runtime.sleep(s(5)).await;
 
         // Some holders acquire the lock with a short TTL, and then extend it.
         let failed = |error| self.violation(&format!("the holder fails on a free lock: {error}"));
@@ -157,12 +130,8 @@ impl Scene<'_> {
         // Let the keys reach the distant servers.
         self.runtime.sleep(MAX_ROUND_TRIP).await;
 
-        let may_restart = |node: &usize| rule == GuardRule::Wait || *node != witness;
-        let (restarted, intact): (Vec<_>, Vec<_>) =
-            nodes.into_iter().partition(|node| may_restart(node) && self.chance(0.8));
-        if rule == GuardRule::Wait {
-            intact.iter().for_each(|node| COMPETITORS.into_iter().for_each(|client| self.cut(client, *node)));
-        }
+        let (restarted, intact): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|_| self.chance(0.8));
+        intact.iter().for_each(|node| COMPETITORS.into_iter().for_each(|client| self.cut(client, *node)));
         let restarts = join_all(restarted.into_iter().map(|node| self.restart(node)));
         let (_, results) =
             join(restarts, join_all(competitors.into_iter().map(|it| it.compete(&lease)))).await;

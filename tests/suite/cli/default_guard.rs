@@ -71,14 +71,3 @@ fn server_that_loaded_a_snapshot_waits_unless_it_is_trusted() {
     assert_eq!(codes(&servers, "--trust-restarted-servers "), [0, 0]);
     assert_eq!(codes(&servers, "--trust-restarted-servers --max-ttl 1m "), [64, 64]);
 }
-
-#[test]
-fn holder_on_an_older_server_blocks_a_run_unless_restarted_servers_are_trusted() {
-    let mut servers = Server::start_some(3);
-    assert_eq!(codes(&servers, ""), [0, 0]);
-    servers[0].command::<()>(&["SET", "x", "holder", "EX", "3600"]);
-    assert!(soon(|| servers[0].info("server", "uptime_in_seconds") >= 5.0));
-    servers[1..].iter_mut().for_each(Server::restart_empty);
-    assert_eq!(codes(&servers, ""), [75, 75]);
-    assert_eq!(codes(&servers, "--trust-restarted-servers "), [0, 0]);
-}

@@ -1,5 +1,5 @@
 //! Tests that the default restart guard finds its evidence in the `INFO` of real servers. The rules and their
-//! timing are tested in simulated time, in `in_memory/restart_evidence.rs` and `in_memory/objections.rs`.
+//! timing are tested in simulated time, in `in_memory/restart_evidence.rs`.
 
 use std::time::Duration;
 
@@ -78,35 +78,5 @@ async fn server_that_takes_over_an_address_waits() {
         proxy.redirect_to(&servers[1]);
         proxy.cut();
         assert_waits(&redlock, "has taken over from another server").await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_server_objects_to_a_new_manager_after_a_majority_has_restarted() {
-    let mut servers = Server::start_some(3);
-    servers[0].command::<()>(&["SET", "x", "holder", "EX", "600"]);
-    assert!(eventually(SOON, || servers[0].info("server", "uptime_in_seconds") >= 5.0).await);
-    servers[1..].iter_mut().for_each(Server::restart_empty);
-    for adapter in ADAPTERS {
-        let redlock = adapter.manager(&servers).build().unwrap();
-        let error = redlock.try_lock("x", TTL).await.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
-        redlock.lock("free", TTL).await.unwrap().unlock().await.unwrap();
-    }
-}
-
-/// The backend waits for up to 500 ms before it connects again, which is longer than these calls may take.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_servers_do_not_wait_again_for_a_server_that_has_refused_a_connection() {
-    let mut servers = Server::start_some(3);
-    servers[0].kill();
-    for adapter in ADAPTERS {
-        let redlock = new_manager(adapter, servers.iter().map(Server::url));
-        let mut slow = 0;
-        for name in 0..40 {
-            let lock = redlock.lock(format!("{adapter:?} {name}"), TTL).await.unwrap();
-            slow += usize::from(lock.took() > Duration::from_millis(200));
-        }
-        assert!(slow < 20, "{adapter:?}: {slow} of 40 locks waited");
     }
 }

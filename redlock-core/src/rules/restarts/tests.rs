@@ -75,16 +75,16 @@ fn every_unidentified_reply_of_a_known_node_counts_as_a_restart() {
     let mut history = known();
     for now in [200, 204, 300].map(at) {
         let lifetime = history.record_unidentified(now);
-        assert_eq!((lifetime.votes_in(TTL, now), lifetime.start.unwrap().latest), (Some(TTL), now));
+        assert_eq!(lifetime.votes_in(TTL, now), Some(TTL));
     }
 }
 
 #[test]
-fn node_that_is_never_identified_does_not_wait_or_stay_young() {
+fn node_that_is_never_identified_does_not_wait() {
     let mut history = ServerHistory::default();
     for now in [0, 100].map(at) {
         let lifetime = history.record_unidentified(now);
-        assert_eq!((lifetime.votes_in(TTL, now), lifetime.start.unwrap().latest), (None, at(0)));
+        assert_eq!(lifetime.votes_in(TTL, now), None);
     }
 }
 

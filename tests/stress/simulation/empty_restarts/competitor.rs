@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use redlock_core::{Error, Lease, NodeOutcome, NodeReply, Redlock, Runtime as _};
 
-use super::{GuardRule, LockKind, MAX_ROUND_TRIP, Scene};
+use super::{LockKind, MAX_ROUND_TRIP, Scene};
 use crate::{
     harness::{ms, s},
     stress::simulation::Violation,
@@ -17,30 +17,21 @@ pub struct GuardCounts {
     pub locks: usize,
     /// The failed calls in which a restarted server had to wait.
     pub waits: usize,
-    /// The failed calls in which a majority voted for the last attempt, but a server refused.
-    pub objections: usize,
 }
 
 impl GuardCounts {
     /// Returns the sum of both counts.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
-        Self {
-            locks: self.locks + other.locks,
-            waits: self.waits + other.waits,
-            objections: self.objections + other.objections,
-        }
+        Self { locks: self.locks + other.locks, waits: self.waits + other.waits }
     }
 
-    fn count_failure(&mut self, error: &Error, servers: usize) {
+    fn count_failure(&mut self, error: &Error) {
         let outcomes =
             || error.report().into_iter().flat_map(|it| &it.replies).map(|it: &NodeReply| &it.outcome);
         let waits =
             |it: &_| matches!(it, NodeOutcome::Failed(error) if error.message().contains("restarted"));
-        let votes = outcomes().filter(|it| matches!(it, NodeOutcome::Granted)).count();
-        let is_refused = outcomes().any(|it| matches!(it, NodeOutcome::Refused));
         self.waits += usize::from(outcomes().any(waits));
-        self.objections += usize::from(votes > servers / 2 && is_refused);
     }
 }
 
@@ -56,11 +47,7 @@ impl<'a> Competitor<'a> {
     /// Creates a competitor that has had a grant, a refusal or an inspection from every running server.
     pub(super) async fn new(scene: &'a Scene<'a>, client: usize) -> Self {
         let held_for = scene.plan.ttl;
-        // Only an objection protects a lock whose TTL is longer than the competitor's, and only up to a
-        // minute.
-        let may_be_shorter = scene.plan.rule == GuardRule::Objection && held_for <= s(60);
-        let ttl =
-            scene.pick(&if may_be_shorter { [s(1), s(3), held_for] } else { [held_for, held_for, s(600)] });
+        let ttl = scene.pick(&[held_for, held_for, s(600)]);
         let (redlock, name) = (scene.manager(client), format!("first call of {client}"));
         if scene.chance(0.5) {
             scene.servers.iter().for_each(|server| server.set(&name, "another client", s(1)));
@@ -76,13 +63,10 @@ impl<'a> Competitor<'a> {
     }
 
     /// Makes calls of every kind, until about the time at which the holder's first TTL has run out.
-    pub(super) async fn compete(mut self, holder: &Lease) -> Result<GuardCounts, Violation> {
+    pub(super) async fn compete(self, holder: &Lease) -> Result<GuardCounts, Violation> {
         let (scene, client, mut counts) = (self.scene, self.client, GuardCounts::default());
         for _ in 0..CALLS {
             scene.sleep_up_to(scene.plan.ttl * 3 / CALLS).await;
-            if scene.plan.rule == GuardRule::Objection && scene.chance(0.2) {
-                self.redlock = scene.manager(client);
-            }
             let kind = scene.pick(&LockKind::ALL);
             let request = kind.request(&self.redlock, self.ttl);
             // A short deadline cuts the wait for a distant server short.
@@ -96,7 +80,7 @@ impl<'a> Competitor<'a> {
                     return Err(scene.violation(&format!("client {client} acquires a held lock ({kind:?})")));
                 }
                 Ok(_) => counts.locks += 1,
-                Err(error) => counts.count_failure(&error, scene.servers.len()),
+                Err(error) => counts.count_failure(&error),
             }
         }
         Ok(counts)
