@@ -39,6 +39,7 @@ async fn directory_backend_passes_the_conformance_suite_with_faults() {
         ("cannot watch keys", 8),
         ("has no fencing tokens", 14),
         ("has no notes", 7),
+        ("no server ID", 1),
         ("how long its server has been running", 2),
     ];
     for (check, reason) in skipped {

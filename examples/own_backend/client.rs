@@ -11,7 +11,7 @@ use std::{
 
 use redlock_core::{
     BoxFuture, Runtime, TokioRuntime,
-    node::{BackendError, BackendErrorKind},
+    node::{BackendError, BackendErrorKind, LocalAddress},
 };
 use redlock_protocol::{Argument, ClientConnection, Command, Node, Value};
 use tokio::{
@@ -22,7 +22,10 @@ use tokio::{
 
 /// A handle to one TCP connection. It queues each command for the task that owns the socket.
 #[derive(Clone)]
-pub(crate) struct Connection(mpsc::UnboundedSender<QueuedCommand>);
+pub(crate) struct Connection {
+    queue: mpsc::UnboundedSender<QueuedCommand>,
+    local_address: Option<LocalAddress>,
+}
 
 /// An encoded command that waits to be written to the socket.
 struct QueuedCommand {
@@ -44,9 +47,11 @@ impl Connection {
             |error| BackendError::new(BackendErrorKind::Indeterminate, "no connection").with_source(error);
         let stream = TcpStream::connect(address).await.map_err(failed)?;
         stream.set_nodelay(true).map_err(failed)?;
+        let peer = stream.peer_addr().map_err(failed)?;
+        let local_address = LocalAddress::tcp(&peer.ip().to_string(), peer.port());
         let (queue, commands) = mpsc::unbounded_channel();
         tokio::spawn(drive(stream, commands));
-        let mut connection = Self(queue);
+        let mut connection = Self { queue, local_address };
         // Wait for a reply to `PING` before using the connection, because the operating system accepts
         // connections even for a server that is paused.
         connection.send(b"PING\r\n".to_vec(), Duration::MAX).await?;
@@ -73,11 +78,16 @@ impl ClientConnection for Connection {
 
     async fn send(&mut self, packed: Vec<u8>, timeout: Duration) -> Result<Value, BackendError> {
         let (sender, reply) = oneshot::channel();
-        drop(self.0.send(QueuedCommand { packed, queued_at: Instant::now(), timeout, reply: sender }));
+        drop(self.queue.send(QueuedCommand { packed, queued_at: Instant::now(), timeout, reply: sender }));
         let closed = |_| {
             BackendError::new(BackendErrorKind::Indeterminate, "the connection was closed").disconnected()
         };
         reply.await.map_err(closed)?
+    }
+
+    /// Lets a new server on this machine vote at once, without waiting for the restart guard.
+    fn local_address(&self) -> Option<LocalAddress> {
+        self.local_address
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {

@@ -28,7 +28,7 @@ use crate::{
     exit::Failure,
     node_health::{FAILURE_THRESHOLD, NodeHealth, Operation, Quorum, failing_minority},
     output::{Output, readable},
-    standing::Standing,
+    standing::{Standing, observer},
 };
 
 /// Builds a lock manager for `nodes`, together with the monitor that observes their replies.
@@ -53,11 +53,11 @@ pub(crate) fn monitored(
             reports_minority: !arguments.quiet,
         }),
     });
-    let nodes = nodes.into_iter().enumerate();
+    let (node_count, nodes) = (nodes.len(), nodes.into_iter().enumerate());
     let nodes = nodes.map(|(position, node)| MonitoredNode {
         node,
         position,
-        voter: Voter::default(),
+        voter: observer(node_count),
         monitor: monitor.clone(),
     });
     let builder = Redlock::builder(TokioRuntime::current()).nodes(nodes);
@@ -166,7 +166,7 @@ impl NodeMonitor {
         let (is_acquired, now) = (state.is_acquired, Instant::now());
         let Some(error) = &standing.no_vote else { return };
         let node = &mut state.nodes[position];
-        match (standing.wait, self.admission.max_ttl) {
+        match (standing.wait, standing.unmet_max_ttl) {
             (Some(wait), Some(max_ttl)) => {
                 let reason =
                     format!("under the restart guard until the server has run for {}", readable(max_ttl));

@@ -15,6 +15,8 @@ pub(crate) struct Standing {
     pub(crate) no_vote: Option<BackendError>,
     /// How much longer the restart guard keeps the server from voting, if that is the reason.
     pub(crate) wait: Option<Duration>,
+    /// The `--max-ttl`, if the server has been running for less than that time.
+    pub(crate) unmet_max_ttl: Option<Duration>,
 }
 
 impl Standing {
@@ -28,16 +30,22 @@ impl Standing {
         sent: Instant,
     ) -> Self {
         let server = node.server();
-        let lifetime =
-            server.as_ref().and_then(|server| voter.observe(node, Some(server), sent, Instant::now));
-        let (lifetime, now) = (lifetime.filter(|_| rules.has_default_guard()), Instant::now());
+        let (lifetime, now) = (voter.observe(node, server.as_ref(), sent, Instant::now), Instant::now());
         let no_vote =
             rules.check_new(|| node.uptime(), server.as_deref(), lifetime.as_deref(), ttl, now).err();
-        let wait = match rules.max_ttl {
-            Some(max_ttl) => node.uptime().ok().map(|uptime| max_ttl.saturating_sub(uptime)),
-            None => lifetime.as_ref().and_then(|lifetime| lifetime.votes_in(ttl, now)),
-        };
-        let is_temporary = no_vote.as_ref().is_some_and(|it| it.kind() == BackendErrorKind::Transient);
-        Self { no_vote, wait: wait.filter(|_| is_temporary) }
+        if no_vote.as_ref().is_none_or(|error| error.kind() != BackendErrorKind::Transient) {
+            return Self { no_vote, ..Self::default() };
+        }
+        let until_max_ttl = rules.max_ttl.and_then(|max_ttl| max_ttl.checked_sub(node.uptime().ok()?));
+        let wait = until_max_ttl.max(lifetime.and_then(|lifetime| rules.wait(&lifetime, ttl, now)));
+        Self { no_vote, wait, unmet_max_ttl: until_max_ttl.and(rules.max_ttl) }
     }
+}
+
+/// Creates a voter that only observes one of `node_count` nodes. The lock manager has a separate voter, which
+/// tells the other clients on this machine about the node's server.
+pub(crate) fn observer(node_count: usize) -> Voter {
+    let voter = Voter::new(node_count);
+    voter.withdraw();
+    voter
 }

@@ -32,3 +32,9 @@ impl Manager {
         }
     }
 }
+
+impl Drop for Manager {
+    fn drop(&mut self) {
+        self.nodes.remove_user();
+    }
+}

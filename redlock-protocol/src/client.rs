@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use redlock_core::{BackendError, BoxFuture, Runtime};
+use redlock_core::{BackendError, BoxFuture, Runtime, node::LocalAddress};
 
 use crate::{command::Command, reply::Value};
 
@@ -48,6 +48,14 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
     /// Tasks that are spawned on the returned runtime must end when the caller's runtime shuts down, just as
     /// the client library's connections do.
     fn runtime() -> Option<Arc<dyn Runtime>>;
+
+    /// Returns the server's address if the connection leads to the client's own machine.
+    ///
+    /// The restart guard lets a new local server vote at once. The default implementation returns `None`, so
+    /// a test that starts a server has to wait for one TTL.
+    fn local_address(&self) -> Option<LocalAddress> {
+        None
+    }
 
     /// Returns `true` if the connection is already known to be closed, for example by the server.
     ///

@@ -19,6 +19,8 @@ pub(crate) struct ServerAnswer {
     pub(crate) info: Arc<ServerInfo>,
     /// A lower bound on the server's uptime at the time `answered`, if the server reported its uptime.
     pub(crate) uptime: Option<Duration>,
+    /// Whether the server reported a negative uptime, because its wall clock has been set back.
+    pub(crate) is_uptime_negative: bool,
     /// When the probe's reply arrived.
     pub(crate) answered: Instant,
     /// Whether the server forbids `INFO` in scripts, so that a plain `INFO` command gave this answer.
@@ -69,13 +71,14 @@ impl ServerAnswer {
         info.is_persistent = field("aof_enabled").map(|enabled| enabled != "0");
         info.started_from = parse_started_from(field);
         info.clock = clock.map(|micros| ServerClock::new(Duration::from_micros(micros), asked, answered));
-        let uptime = field("uptime_in_seconds").and_then(parse_uptime);
+        let seconds = field("uptime_in_seconds").and_then(|seconds| seconds.parse::<i64>().ok());
         // Depending on the server, the field is named `redis_mode` or `server_mode`, so match only the
         // suffix.
         let is_sentinel = text.lines().any(|line| line.trim_end().ends_with("_mode:sentinel"));
         Self {
             info: Arc::new(info),
-            uptime,
+            uptime: seconds.and_then(uptime_bound),
+            is_uptime_negative: seconds.is_some_and(i64::is_negative),
             answered,
             forbids_info_in_scripts: false,
             is_sentinel,
@@ -134,24 +137,25 @@ fn parse_role(text: &str) -> ServerRole {
 /// `aof_enabled` alone does not show that the server found its append-only file, because a server on a wiped
 /// disk reports it too. `aof_base_size` is the size of the file at the start. After a rewrite, the fields
 /// show neither that size, nor whether the loaded keys came from the file or from a snapshot.
+/// On Valkey 9.1, a new replica's file begins with its primary's data, and looks as if it had been reloaded.
 /// Redis 6.2 does not report whether it loaded a snapshot.
 fn parse_started_from<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<StartedFrom> {
     let is_positive = |name| field(name).and_then(|value| value.parse::<u64>().ok()).map(|value| value > 0);
     if is_positive("aof_base_size") == Some(true) {
-        return (field("aof_last_rewrite_time_sec") == Some("-1")).then_some(StartedFrom::AppendOnlyFile);
+        let has_replicated = is_positive("total_net_repl_input_bytes") == Some(true);
+        let is_unchanged = field("aof_last_rewrite_time_sec") == Some("-1") && !has_replicated;
+        return is_unchanged.then_some(StartedFrom::AppendOnlyFile);
     }
     let had_keys = is_positive("rdb_last_load_keys_loaded")? | is_positive("rdb_last_load_keys_expired")?;
     Some(if had_keys { StartedFrom::Snapshot } else { StartedFrom::Nothing })
 }
 
-/// Parses `uptime_in_seconds` into a lower bound on the server's uptime.
+/// Converts `uptime_in_seconds` into a lower bound on the server's uptime, or `None` if it is negative.
 ///
 /// The server subtracts two wall clock times that are truncated to whole seconds, so its result can be up to
-/// 1 s too high. This function therefore subtracts 1 s. The result can also be negative if the server's wall
-/// clock was set back, and then counts as zero.
-fn parse_uptime(seconds: &str) -> Option<Duration> {
-    let seconds: i64 = seconds.parse().ok()?;
-    Some(Duration::from_secs(u64::try_from(seconds.saturating_sub(1)).unwrap_or(0)))
+/// 1 s too high. This function therefore subtracts 1 s.
+fn uptime_bound(seconds: i64) -> Option<Duration> {
+    Some(Duration::from_secs(u64::try_from(seconds).ok()?.saturating_sub(1)))
 }
 
 /// The number of hexadecimal digits in a `run_id`.
@@ -225,6 +229,15 @@ mod tests {
     }
 
     #[test]
+    fn file_of_a_new_replica_does_not_count_as_reloaded() {
+        let started_from = |bytes: u32| {
+            let reply = "aof_base_size:89\naof_last_rewrite_time_sec:-1\ntotal_net_repl_input_bytes:";
+            parse(&format!("{reply}{bytes}")).info.started_from
+        };
+        assert_eq!([0, 200].map(started_from), [Some(StartedFrom::AppendOnlyFile), None]);
+    }
+
+    #[test]
     fn missing_or_malformed_fields_are_unknown() {
         for reply in ["", "no field", "run_id:0\nuptime_in_seconds:soon\nserver_time_usec:-1"] {
             let answer = parse(reply);
@@ -257,10 +270,11 @@ mod tests {
 
     #[test]
     fn uptime_is_never_overestimated() {
-        assert_eq!(parse_uptime(&i64::MIN.to_string()), Some(s(0)), "subtracting a second must not overflow");
-        for (seconds, lower_bound) in [("-5", 0), ("0", 0), ("1", 0), ("2", 1), ("100", 99)] {
-            assert_eq!(parse_uptime(seconds), Some(s(lower_bound)), "{seconds}");
+        for (seconds, lower_bound) in [(0, 0), (1, 0), (2, 1), (100, 99)] {
+            assert_eq!(uptime_bound(seconds), Some(s(lower_bound)), "{seconds}");
         }
+        let set_back = parse("uptime_in_seconds:-5");
+        assert_eq!((set_back.uptime, set_back.is_uptime_negative), (None, true));
         let answer = parse("uptime_in_seconds:11");
         assert_eq!(answer.uptime(answer.answered + s(5)), Some(s(15)));
         let longest = parse(&format!("uptime_in_seconds:{}", i64::MAX));

@@ -10,13 +10,16 @@ use std::{
     pin::pin,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
 use futures_util::future::join;
-use redlock_core::{BackendError, BackendErrorKind, Resources, node::ServerInfo};
+use redlock_core::{
+    BackendError, BackendErrorKind, Resources,
+    node::{LocalAddress, ServerInfo},
+};
 
 use crate::{
     command::Command,
@@ -50,6 +53,8 @@ struct Known {
     /// The hashes of the scripts that have run on this connection, and that should therefore be in the
     /// server's script cache.
     scripts: Vec<&'static str>,
+    /// The server's address, if the connection leads to the client's own machine.
+    local_address: Option<LocalAddress>,
     node: Arc<SharedProbeState>,
 }
 
@@ -57,25 +62,46 @@ struct Known {
 /// reconnection.
 #[derive(Debug, Default)]
 struct SharedProbeState {
-    /// The number of consecutive probes that got no answer although the accompanying request succeeded. From
-    /// [`MAX_UNANSWERED`] on, every opportunity to probe also increments this counter, which drives the
-    /// backoff in `Known::needs_first_answer`.
-    unanswered: AtomicU32,
+    unanswered: Mutex<Unanswered>,
     /// Whether the lock manager has asked to keep the server's details up to date. If so, the server is
     /// probed repeatedly instead of once per connection.
     needs_uptime: AtomicBool,
 }
 
+/// The probes that got no answer although the accompanying request succeeded, since the last answer.
+///
+/// Some servers answer requests but never a probe. Each probe then delays its request, or makes the server
+/// close the connection. After [`MAX_UNANSWERED`] such probes, probing therefore backs off exponentially.
+#[derive(Debug, Default)]
+struct Unanswered {
+    count: u32,
+    /// When the last counted probe failed.
+    at: Option<Instant>,
+}
+
+impl Unanswered {
+    /// Records that a probe that was `sent` at this time has failed. Concurrent probes count once, because
+    /// one slow moment fails all of them.
+    fn record(&mut self, sent: Instant, now: Instant) {
+        if self.at <= Some(sent) {
+            *self = Self { count: self.count.saturating_add(1), at: Some(now) };
+        }
+    }
+
+    fn allows_probe(&self, now: Instant) -> bool {
+        let Some(doublings) = self.count.checked_sub(MAX_UNANSWERED) else { return true };
+        self.at.is_none_or(|at| now >= at + FIRST_BACKOFF * (1 << doublings.min(MAX_DOUBLINGS)))
+    }
+}
+
 impl Known {
     /// Returns `true` if the server has not answered a probe yet, and the backoff allows another probe.
-    ///
-    /// Some servers answer requests but never a probe. Each probe then delays its request, or makes the
-    /// server close the connection. After [`MAX_UNANSWERED`] such probes, this method backs off
-    /// exponentially: it counts its calls, and returns `true` only when the count reaches a power of two.
-    fn needs_first_answer(&mut self) -> bool {
-        let unanswered = &self.node.unanswered;
-        let backoff_ends = || unanswered.fetch_add(1, Relaxed).wrapping_add(1).is_power_of_two();
-        self.answer.is_none() && (unanswered.load(Relaxed) < MAX_UNANSWERED || backoff_ends())
+    fn needs_first_answer(&self) -> bool {
+        self.answer.is_none() && self.unanswered().allows_probe(now())
+    }
+
+    fn unanswered(&self) -> MutexGuard<'_, Unanswered> {
+        self.node.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Decides whether to send a probe together with the current request, and records when a new probe
@@ -104,26 +130,29 @@ impl Known {
         self.last_probe.is_none_or(|asked| now.saturating_duration_since(asked) >= PROBE_INTERVAL)
     }
 
-    /// Records the result of a probe.
+    /// Records the result of a probe that was `sent` at this time.
     ///
     /// If the server rejected the probe, it is recorded as hiding its details. Other errors, such as a
     /// timeout, do not count as an answer, because a later probe may still succeed.
-    fn record_probe(&mut self, probe_result: Result<Option<ServerAnswer>, BackendError>) {
-        let new = match probe_result {
+    fn record_probe(&mut self, sent: Instant, probe_result: Result<Option<ServerAnswer>, BackendError>) {
+        let mut new = match probe_result {
             Ok(Some(answer)) => answer,
             Ok(None) => ServerAnswer::hidden(now()),
             Err(error) if error.kind() == BackendErrorKind::Rejected => ServerAnswer::hidden(now()),
             Err(_) => {
-                self.node.unanswered.fetch_add(1, Relaxed);
+                if self.answer.is_none() {
+                    self.unanswered().record(sent, now());
+                }
                 self.last_probe = None;
                 return;
             }
         };
         // A refused probe does not erase what the server has already reported on this connection.
         if !new.is_hidden || self.answer.is_none() {
+            Arc::make_mut(&mut new.info).local_address = self.local_address;
             self.answer = Some(new);
         }
-        self.node.unanswered.store(0, Relaxed);
+        *self.unanswered() = Unanswered::default();
     }
 }
 
@@ -135,6 +164,10 @@ impl KnownServer {
         Arc::new(Self { known: Mutex::new(known) })
     }
 
+    pub(crate) fn set_local_address(&self, address: Option<LocalAddress>) {
+        self.known().local_address = address;
+    }
+
     /// Returns the details that the server has reported, or `None` if it has not answered a probe or has
     /// refused to report them.
     pub(crate) fn info(&self) -> Option<Arc<ServerInfo>> {
@@ -142,37 +175,35 @@ impl KnownServer {
     }
 
     /// Returns a lower bound on the server's uptime at `now`, and turns on repeated probing.
-    ///
-    /// If the server has not answered a probe yet, the method resets the backoff, so that the next request
-    /// sends a probe.
     pub(crate) fn uptime(&self, now: Instant) -> Result<Duration, BackendError> {
-        let mut known = self.known();
-        known.node.needs_uptime.store(true, Relaxed);
-        if known.answer.is_none() {
-            known.last_probe = None;
-            known.node.unanswered.store(0, Relaxed);
-        }
-        drop(known);
+        self.known().node.needs_uptime.store(true, Relaxed);
         self.known_uptime(now)
     }
 
-    /// Returns a lower bound on the server's uptime at `now`, without causing any probe. The error is
-    /// transient if the server has not answered a probe yet.
+    /// Returns a lower bound on the server's uptime at `now`, without causing any probe.
+    /// `LockBackend::uptime` describes the kinds of error.
     pub(crate) fn known_uptime(&self, now: Instant) -> Result<Duration, BackendError> {
+        use BackendErrorKind::{Indeterminate, Rejected, Transient};
+
         let known = self.known();
         let Some(answer) = &known.answer else {
-            let message = "the server's uptime is not known yet";
-            return Err(BackendError::new(BackendErrorKind::Transient, message));
+            let kind = if known.unanswered().count < MAX_UNANSWERED { Transient } else { Indeterminate };
+            return Err(BackendError::new(kind, "the server's uptime is not known yet"));
         };
-        let why_not = if answer.is_hidden {
-            "; grant +info to the Redis user"
+        let (kind, why_not) = if answer.is_hidden {
+            (Rejected, "; grant +info to the Redis user")
         } else if answer.forbids_info_in_scripts {
-            ", because the server forbids INFO in scripts (a plain INFO could report a proxy's uptime)"
+            (
+                Rejected,
+                ", because the server forbids INFO in scripts (a plain INFO could report a proxy's uptime)",
+            )
+        } else if answer.is_uptime_negative {
+            (Indeterminate, ", because its clock has been set back")
         } else {
-            ", because INFO does not report it"
+            (Rejected, ", because INFO does not report it")
         };
-        let message = || format!("cannot determine the server's uptime{why_not}");
-        answer.uptime(now).ok_or_else(|| BackendError::new(BackendErrorKind::Rejected, message()))
+        let message = || ["cannot determine the server's uptime", why_not].concat();
+        answer.uptime(now).ok_or_else(|| BackendError::new(kind, message()))
     }
 
     /// Returns `true` if a request that starts at `now` needs no probe, because the server has answered one
@@ -276,13 +307,14 @@ impl KnownServer {
         A: Future<Output = Result<Option<ServerAnswer>, BackendError>> + Send,
     {
         let (request, server_before) = (pin!(request), current_server());
+        let sent = now();
         let sends_probe = self.known().should_probe_now();
         let reply = if sends_probe {
             let (reply, probe_result) = box_cold(join(request, send_probe())).await;
             // If both failed, the server is probably unreachable. Counting that as an unanswered probe would
             // build up a backoff, and delay the first probe after the server returns.
             if reply.is_ok() || probe_result.is_ok() {
-                self.known().record_probe(probe_result);
+                self.known().record_probe(sent, probe_result);
             }
             reply
         } else {
@@ -295,8 +327,8 @@ impl KnownServer {
         // request may be probing the server already, but its caller may have stopped polling it. Waiting for
         // that probe could stall this request, so this request sends its own probe.
         if !was_probed && server.known().needs_first_answer() {
-            let probe_result = box_cold(send_probe()).await;
-            server.known().record_probe(probe_result);
+            let (sent, probe_result) = (now(), box_cold(send_probe()).await);
+            server.known().record_probe(sent, probe_result);
         }
         Ok(reply)
     }
@@ -340,6 +372,10 @@ pub(crate) fn now() -> Instant {
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of consecutive unanswered probes after which probing backs off exponentially.
 const MAX_UNANSWERED: u32 = 3;
+/// The first pause of that backoff.
+const FIRST_BACKOFF: Duration = Duration::from_millis(250);
+/// How often the pause doubles, which limits it to about four minutes.
+const MAX_DOUBLINGS: u32 = 10;
 
 #[cfg(test)]
 mod tests;

@@ -136,7 +136,7 @@ impl<C: ClientConnection> Node<C> {
             (LeadsTo::Cluster, _) => "in a Cluster; use standalone servers",
             _ => return Ok(link),
         };
-        let message = format!("cannot determine the server's uptime {why_not}");
+        let message = ["cannot determine the server's uptime ", why_not].concat();
         Err(BackendError::new(BackendErrorKind::Rejected, message))
     }
 

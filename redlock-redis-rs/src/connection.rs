@@ -9,7 +9,7 @@ use redis::{
     Cmd, Pipeline, RedisFuture, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection},
 };
-use redlock_core::{BackendError, Runtime};
+use redlock_core::{BackendError, Runtime, node::LocalAddress};
 use redlock_protocol::{self as server, ClientConnection, Command};
 
 #[cfg(feature = "cluster")]
@@ -23,8 +23,9 @@ use crate::{
 /// A redis-rs connection over which a node sends its commands.
 #[derive(Clone)]
 pub(crate) enum Connection<C> {
-    /// A connection to a single server, opened by this crate or by the caller.
-    Server(MultiplexedConnection),
+    /// A connection to a single server, opened by this crate or by the caller. The server's address is
+    /// present if it is known to be local.
+    Server(MultiplexedConnection, Option<LocalAddress>),
     /// A connection to a Cluster, behind a queue that keeps the commands in order.
     #[cfg(feature = "cluster")]
     Cluster(OrderedConnection),
@@ -43,7 +44,7 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
         let reply = match self {
             // Pin the future in place and pass a reference, because the future is large and expensive to
             // move.
-            Self::Server(connection) => {
+            Self::Server(connection, _) => {
                 unconstrained(pin!(connection.send_packed_command(&packed.command))).await
             }
             #[cfg(feature = "cluster")]
@@ -67,11 +68,15 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
         runtime()
     }
 
+    fn local_address(&self) -> Option<LocalAddress> {
+        if let Self::Server(_, address) = self { *address } else { None }
+    }
+
     fn is_closed(&self) -> bool {
         match self {
             #[cfg(feature = "cluster")]
             Self::Cluster(connection) => connection.is_closed(),
-            Self::Server(_) | Self::CallerManaged(_) => false,
+            Self::Server(..) | Self::CallerManaged(_) => false,
         }
     }
 }

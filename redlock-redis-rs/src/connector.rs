@@ -26,9 +26,9 @@ use redis::{
     cluster_async::ClusterConnection,
     io::tcp::TcpSettings,
 };
-use redlock_core::BackendError;
 #[cfg(feature = "sentinel")]
 use redlock_core::PerRuntime;
+use redlock_core::{BackendError, node::LocalAddress};
 use redlock_protocol::{LeadsTo, node_url::OpenError};
 
 #[cfg(feature = "cluster")]
@@ -224,7 +224,7 @@ impl Connector {
     pub(crate) async fn connect(&self) -> Result<Connection<LazyConnection>, BackendError> {
         self.prepare_tls();
         let connected = match self {
-            Self::Server(client) => login::connect(client, &config()).await,
+            Self::Server(client) => connect_to_server(client).await,
             Self::ClientFactory(client) => {
                 return Box::pin(Self::Server(client().map_err(classify)?).connect()).await;
             }
@@ -239,12 +239,12 @@ impl Connector {
                 let client = clients();
                 let mut client = client.lock().await;
                 match client.async_get_client().await {
-                    Ok(client) => login::connect(&client, &config()).await,
+                    Ok(client) => connect_to_server(&client).await,
                     Err(error) => Err(error),
                 }
             }
         };
-        connected.map(Connection::Server).map_err(|error| self.classify_connect_error(error))
+        connected.map_err(|error| self.classify_connect_error(error))
     }
 
     /// Opens a RESP3 connection for release notifications, which forwards the server's push messages to
@@ -272,6 +272,18 @@ impl Connector {
             }
         }
     }
+}
+
+/// Opens a connection for lock requests to the single server that `client` describes.
+async fn connect_to_server(client: &Client) -> RedisResult<Connection<LazyConnection>> {
+    let local_address = match client.get_connection_info().addr() {
+        ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+            LocalAddress::tcp(host, *port)
+        }
+        ConnectionAddr::Unix(path) => Some(LocalAddress::unix(path)),
+        _ => None,
+    };
+    Ok(Connection::Server(login::connect(client, &config()).await?, local_address))
 }
 
 /// Connects to a Cluster, first with a short timeout and then, if that times out, with a long timeout.

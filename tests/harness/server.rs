@@ -35,6 +35,8 @@ mod process;
 /// A Redis server that a test controls. It keeps its port and its files while its process is killed.
 pub struct Server {
     port: ReservedPort,
+    /// The loopback address at which the server listens, unless it runs in a network namespace.
+    loopback: &'static str,
     /// The network namespace that the server runs in, or `None` for the host's network.
     namespace: Option<Arc<Namespace>>,
     /// The contents of the configuration file, if the server has one.
@@ -76,6 +78,11 @@ impl Server {
     /// Starts a server with extra command-line `options`.
     pub fn start_with(options: &[&str]) -> Self {
         Self::start_some_with(1, options).remove(0)
+    }
+
+    /// Starts a server at 127.0.0.2, which the restart guard treats as another machine.
+    pub fn start_elsewhere(options: &[&str]) -> Self {
+        Self::start_all(vec![Self { loopback: "127.0.0.2", ..Self::prepare(options) }]).remove(0)
     }
 
     /// Starts a server in a network namespace.
@@ -123,6 +130,7 @@ impl Server {
         let folder = TempDir::new().expect("a temporary folder");
         Self {
             port: ReservedPort::new(),
+            loopback: "127.0.0.1",
             namespace: None,
             config: None,
             options,
@@ -144,7 +152,7 @@ impl Server {
     }
 
     fn host(&self) -> String {
-        self.namespace.as_ref().map_or_else(|| "127.0.0.1".to_owned(), |namespace| namespace.address())
+        self.namespace.as_ref().map_or_else(|| self.loopback.to_owned(), |namespace| namespace.address())
     }
 
     /// Returns the server's URL, without credentials.

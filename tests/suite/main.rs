@@ -111,6 +111,7 @@ mod servers {
     mod inspecting;
     mod kept_restarts;
     mod leader;
+    mod local_servers;
     mod locking;
     mod lua;
     mod names;
@@ -143,6 +144,7 @@ mod in_memory {
     mod cleanup;
     mod combinators;
     mod contention;
+    mod default_guard;
     mod duplicate_servers;
     mod eager_extensions;
     mod enclosing_lock;
@@ -182,7 +184,6 @@ mod in_memory {
     mod readers_and_writers;
     mod releasing;
     mod replaced_manager;
-    pub(crate) mod restart_evidence;
     pub(crate) mod restart_guard;
     mod rolling_restart;
     mod scale;

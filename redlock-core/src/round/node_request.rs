@@ -73,14 +73,13 @@ impl<'a> NodeRequest<'a> {
             let reply = node.reply(outcome);
             return Poll::Ready(Finished { reply, needs_release: false, was_interrupted: false });
         }
-        let sent = round_sent.get_or_insert_with(|| Sent::now(&node.settings));
+        let sent = round_sent.get_or_insert_with(|| Sent::now(&node.settings, request));
         let started = started.get_or_insert_with(|| Started {
             call: None,
             resends: Resends::default(),
             start: Moment::now(&*node.settings.runtime),
             in_flight: node.begin_request(),
         });
-        sent.record_poll();
         let (mut admitted, mut unknown) = (Ok(()), None);
         let polled = catch_unwind(AssertUnwindSafe(|| {
             let unanswered = started.resends.unanswered();

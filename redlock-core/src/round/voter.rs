@@ -1,32 +1,41 @@
-//! Keeps track of which server process replies through a node, so that the client notices a restart or a
-//! failover. `rules/restarts.rs` draws the conclusions.
+//! Keeps track of which server process replies through a node, and collects the facts from which
+//! `rules/restarts.rs` decides whether that server must wait.
 
 use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
-    time::Instant,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
 };
 
 use crate::{
     backend::{BackendErrorKind, LockBackend, server::ServerInfo},
-    rules::restarts::{Lifetime, ServerHistory},
+    round::local_sign::{Sign, shows_another_server},
+    rules::restarts::{Lifetime, Location, MAX_WAIT, ServerHistory},
 };
 
 /// The history of one node's servers, shared by all requests to that node.
-#[derive(Debug, Default)]
-pub struct Voter {
-    history: Mutex<ServerHistory>,
-    /// Whether the backend has said that it cannot identify its server, so that it need not be asked again.
-    is_anonymous: AtomicBool,
+#[derive(Debug)]
+pub struct Voter(Mutex<State>);
+
+#[derive(Debug)]
+struct State {
+    history: ServerHistory,
+    /// Tells the other clients on this machine which server this node had first, if that server is local.
+    sign: Option<Sign>,
+    is_withdrawn: bool,
 }
 
 impl Voter {
+    /// Creates the voter for one node of a lock manager that has `node_count` nodes.
+    #[must_use]
+    pub fn new(node_count: usize) -> Self {
+        Self(Mutex::new(State { history: ServerHistory::new(node_count), sign: None, is_withdrawn: false }))
+    }
+
     /// Records that `server` has just replied through `backend` to a request that was `sent` at this time.
-    /// Returns `None` if the server has no ID, or if the backend will not find out anything about it.
+    /// Returns `None` if the server has no ID and need not wait.
     ///
-    /// This method reads the uptime and the clock only if another server sent the previous reply.
+    /// This method reads neither the uptime nor the clock if a server with the same ID sent the previous
+    /// reply.
     pub fn observe(
         &self,
         backend: &dyn LockBackend,
@@ -34,31 +43,50 @@ impl Voter {
         sent: Instant,
         now: impl FnOnce() -> Instant,
     ) -> Option<Arc<Lifetime>> {
-        match server {
-            Some(server) => {
-                server.id.as_ref()?;
-                if let Some(known) = self.history().recognize(server, sent) {
-                    return Some(known);
-                }
-            }
-            None if self.is_anonymous.load(Relaxed) => return None,
-            None => {}
+        if let Some(known) = server.and_then(|server| self.state().history.recognize(server, sent)) {
+            return Some(known);
         }
-        let (uptime, now) = (backend.known_uptime(), now());
-        let is_pending = uptime.as_ref().is_err_and(|error| error.kind() == BackendErrorKind::Transient);
-        self.is_anonymous.store(server.is_none() && !is_pending, Relaxed);
-        if is_pending {
-            return Some(self.history().record_unidentified(now));
+        let (uptime, now) = (backend.known_uptime().map_err(|error| error.kind()), now());
+        let mut state = self.state();
+        // A server that never answers a probe may vote, unless the node has answered probes before.
+        let is_overdue = server.is_none() && state.history.has_identified_a_server();
+        if uptime == Err(BackendErrorKind::Transient)
+            || is_overdue && uptime != Err(BackendErrorKind::Rejected)
+        {
+            return Some(Lifetime::pending(now));
         }
-        Some(self.history().record(server?, uptime.ok(), sent, now))
+        let location = server.map_or(Location::Remote, |server| state.locate(server, uptime.ok()));
+        state.history.record(server, location, uptime.ok(), sent, now)
     }
 
-    /// Returns the server process that sent the latest reply.
-    pub fn latest(&self) -> Option<Arc<Lifetime>> {
-        self.history().latest().cloned()
+    /// Stops telling the other clients on this machine about the node's server, now and in the future.
+    pub fn withdraw(&self) {
+        let mut state = self.state();
+        (state.sign, state.is_withdrawn) = (None, true);
     }
 
-    fn history(&self) -> MutexGuard<'_, ServerHistory> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Returns where the server runs. For the node's first server, this method also posts the node's sign,
+    /// and reads the other clients' signs if the server is young enough to wait.
+    fn locate(&mut self, server: &ServerInfo, uptime: Option<Duration>) -> Location {
+        let Some(address) = server.local_address else { return Location::Remote };
+        let is_first = !self.history.has_identified_a_server();
+        let Some(id) = server.id.as_deref().filter(|_| is_first) else { return Location::Local };
+        if !self.is_withdrawn {
+            self.sign = Sign::post(address, id);
+        }
+        if uptime.is_none_or(|uptime| uptime >= MAX_WAIT) {
+            return Location::Local;
+        }
+        match shows_another_server(address, id) {
+            Some(true) => Location::LocalReplacement,
+            Some(false) => Location::Local,
+            None => Location::Remote,
+        }
     }
 }

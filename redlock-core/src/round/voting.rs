@@ -7,7 +7,10 @@
 use std::time::{Duration, Instant};
 
 use crate::{
-    backend::{BackendError, BackendErrorKind},
+    backend::{
+        BackendError,
+        BackendErrorKind::{Rejected, Transient},
+    },
     error::reply::{NodeOutcome, NodeReply},
     round::{
         node::Node,
@@ -22,15 +25,17 @@ use crate::{
 #[derive(Clone, Copy)]
 pub(super) struct Sent {
     pub(super) at: Instant,
-    /// The `RuntimeId` with which the request began. It is `None` once a poll has seen another ID, and if no
-    /// strict option is set.
+    /// The `RuntimeId` with which the request began. It is `None` once a poll has seen another ID, and if the
+    /// request's replies need no uptime.
     runtime: Option<RuntimeId>,
 }
 
 impl Sent {
-    /// Records that a request is about to be sent.
-    pub(super) fn now(settings: &Settings) -> Self {
-        Self { at: settings.now(), runtime: settings.admission.is_strict().then(RuntimeId::current) }
+    /// Records that `request` is about to be sent.
+    pub(super) fn now(settings: &Settings, request: &Request) -> Self {
+        let is_new_lock = matches!(request.action, Action::Acquire(..) | Action::Raise(_));
+        let needs_uptime = is_new_lock || settings.admission.is_strict();
+        Self { at: settings.now(), runtime: needs_uptime.then(RuntimeId::current) }
     }
 
     /// Records that the request is about to be polled. A request that has moved to another runtime counts as
@@ -68,10 +73,12 @@ impl Sent {
             if let Some(server) = &server {
                 node.telemetry.server_risks(node.position, || admission.risks(server));
             }
-            // The uptime is unknown on another runtime, so do not blame the server if the request moved.
-            if admitted.is_ok() || !admission.is_strict() || !self.has_moved() {
-                node.telemetry.admission_checked(node.position, self.at, admitted.as_ref().err());
+            // The server is unknown on another runtime, so do not blame it if the request moved.
+            if self.has_moved() && (admission.is_strict() || admission.has_default_guard()) {
+                let has_uptime = node.backend.known_uptime().err().is_none_or(|it| it.kind() != Rejected);
+                return if has_uptime && admitted.is_ok() { Err(moved()) } else { admitted };
             }
+            node.telemetry.admission_checked(node.position, self.at, admitted.as_ref().err());
             admitted
         };
         match request.action {
@@ -120,13 +127,18 @@ impl Sent {
     /// Returns a lower bound on the uptime that the node's server had when the request was sent.
     fn uptime(self, node: &Node) -> Result<Duration, BackendError> {
         let uptime = node.backend.uptime()?;
-        // A backend reports the uptime that the caller's connection has seen, and each runtime has a separate
-        // connection. A connection that did not carry the reply may not have noticed a restart.
         if self.has_moved() {
-            let message =
-                "the server's uptime is not known yet, because the request moved to another runtime";
-            return Err(BackendError::new(BackendErrorKind::Transient, message));
+            return Err(moved());
         }
         Ok(uptime_when_sent(uptime, self.at, node.settings.now()))
     }
+}
+
+/// Returns the error for a request that has moved to another runtime.
+///
+/// A backend describes the server that the caller's connection has seen, and each runtime has a separate
+/// connection. A connection that did not carry the reply may not have noticed a restart.
+fn moved() -> BackendError {
+    let message = "the server's uptime is not known yet, because the request moved to another runtime";
+    BackendError::new(Transient, message)
 }

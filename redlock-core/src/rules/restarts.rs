@@ -1,17 +1,11 @@
-//! Decides how long a server must wait before it votes on new locks, if there is evidence that it has
-//! forgotten locks. This is the default restart guard.
+//! Decides how long a server must wait before it votes on new locks. This is the default restart guard.
 //!
-//! A client cannot tell a first start from a restart that left no trace, and new servers must work at once.
-//! A server therefore waits only in these cases:
+//! After a server starts, its grant of a new lock is not a vote until that lock's TTL has passed, or a minute
+//! if that is shorter. The rule needs no evidence of a restart, because a crash can leave none.
+//! [`Facts::cause_of_wait`] has the exceptions.
 //!
-//! | Evidence | The wait counts from |
-//! |---|---|
-//! | The node's server ID has changed | the new server's start |
-//! | The same, but the new server was running at the old server's last reply (a failover) | that reply |
-//! | The server started from a snapshot that had keys | the server's start |
-//!
-//! A restarted server that has reloaded its append-only file does not wait. If a grant arrives before the
-//! backend has identified the server, the client assumes that the server has just restarted.
+//! The wait prevents two holders, because their majorities would share a server. That server had the first
+//! holder's key less than one TTL ago, and lacks it now. It has therefore restarted within that TTL.
 //!
 //! The rule does not apply to extensions and transfers. An empty server refuses them anyway, and ignoring
 //! a server that does have the keys would lose intact locks.
@@ -23,16 +17,65 @@ use std::{
 
 use crate::backend::server::{ServerInfo, StartedFrom};
 
+/// The facts that decide whether a server waits.
+#[derive(Clone, Copy, Debug)]
+struct Facts {
+    /// Whether the server was already running at the last reply of the node's previous server.
+    has_taken_over: bool,
+    /// Whether this lock manager, or another running client on this machine, has used a previous server.
+    is_replacement: bool,
+    started_from: Option<StartedFrom>,
+    is_local: bool,
+    is_only_server: bool,
+    has_append_only_file: bool,
+}
+
+/// The reason why a server waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The server has taken over from another server.
+    Failover,
+    /// The server has started recently.
+    Start,
+    /// The server has not reported its uptime yet.
+    Pending,
+}
+
+impl Facts {
+    /// Returns why the server must wait, or `None` if it votes at once. The first arm that fits decides.
+    fn cause_of_wait(self) -> Option<Cause> {
+        match self {
+            Self { has_taken_over: true, .. } => Some(Cause::Failover),
+            Self { started_from: Some(StartedFrom::AppendOnlyFile), .. } => None,
+            Self { is_replacement: true, .. } => Some(Cause::Start),
+            Self { started_from: Some(StartedFrom::Snapshot), .. } => Some(Cause::Start),
+            // Tests start a server and lock at once. Local clients tell one another about a restart instead.
+            Self { is_local: true, .. } => None,
+            // A wiped disk looks the same, which is why this exception does not extend to several servers.
+            Self { is_only_server: true, has_append_only_file: true, .. } => None,
+            _ => Some(Cause::Start),
+        }
+    }
+}
+
+/// Where a server runs, and what the other clients there know about it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Location {
+    Remote,
+    Local,
+    /// The server is local, and another running client has used a previous server at the same address.
+    LocalReplacement,
+}
+
 /// The server processes that have replied through one node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ServerHistory {
-    /// The processes in the order of their latest replies. There is usually only one current process, but a
-    /// sharding proxy can lead each connection to another server.
+    is_only_server: bool,
+    /// The processes that have an ID, in the order of their latest replies. There is usually only one current
+    /// process, but a sharding proxy can lead each connection to another server.
     lifetimes: Vec<Arc<Lifetime>>,
-    /// When the latest request whose reply was recorded had been sent.
+    /// When the latest request that one of those processes answered had been sent.
     last_reply: Option<Instant>,
-    /// The assumptions about a server that has replied since then, but has not been identified yet.
-    unidentified: Option<Arc<Lifetime>>,
     /// How many identified processes the node has had.
     processes: u32,
 }
@@ -41,40 +84,60 @@ pub(crate) struct ServerHistory {
 #[derive(Debug)]
 pub struct Lifetime {
     server: Arc<ServerInfo>,
-    /// The process's number among those of its node, or `None` if the process has not been identified.
+    /// The process's number among those of its node, or `None` if the process has no ID.
     pub(crate) number: Option<u32>,
-    /// The evidence that the process may lack locks that the node has granted.
+    /// The period in which the node may have granted locks that the process lacks.
     pub(crate) gap: Option<Gap>,
 }
 
 /// A server may lack the locks that were granted before `until`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Gap {
-    pub(crate) until: Instant,
-    /// Whether another running server took over the node, as opposed to a restart.
-    pub(crate) is_failover: bool,
+    until: Instant,
+    pub(crate) cause: Cause,
+    /// Whether the server would not wait if it had been started with an append-only file.
+    is_avoidable: bool,
 }
 
 impl ServerHistory {
+    /// Creates the history for one node of a lock manager that has `node_count` nodes.
+    pub(crate) fn new(node_count: usize) -> Self {
+        Self { is_only_server: node_count == 1, lifetimes: Vec::new(), last_reply: None, processes: 0 }
+    }
+
+    pub(crate) fn has_identified_a_server(&self) -> bool {
+        self.last_reply.is_some()
+    }
+
     /// Records a reply to a request that was `sent` at this time, if `server` also sent the previous reply.
     /// Returns `None`, and records nothing, for any other server.
     pub(crate) fn recognize(&mut self, server: &ServerInfo, sent: Instant) -> Option<Arc<Lifetime>> {
         let latest = self.lifetimes.last().filter(|latest| latest.server.id == server.id)?;
-        (self.last_reply, self.unidentified) = (self.last_reply.max(Some(sent)), None);
+        self.last_reply = self.last_reply.max(Some(sent));
         Some(latest.clone())
     }
 
-    /// Records a reply from `server`, which must have an ID, to a request that was `sent` at this time.
-    /// `uptime` is a lower bound on the server's uptime at `now`, if the backend reports one.
+    /// Records a reply from `server` to a request that was `sent` at this time. `uptime` is a lower bound on
+    /// the server's uptime at `now`, if the backend reports one.
+    ///
+    /// A server without an ID is not remembered, so each of its replies is judged as a first reply. The
+    /// result is `None` if such a server need not wait.
     pub(crate) fn record(
         &mut self,
-        server: &Arc<ServerInfo>,
+        server: Option<&Arc<ServerInfo>>,
+        location: Location,
         uptime: Option<Duration>,
         sent: Instant,
         now: Instant,
-    ) -> Arc<Lifetime> {
+    ) -> Option<Arc<Lifetime>> {
+        let Some(server) = server.filter(|server| server.id.is_some()) else {
+            let uptime = uptime.filter(|uptime| *uptime < MAX_WAIT)?;
+            let server = server.cloned().unwrap_or_default();
+            let gap = self.gap(&server, location, None, now.checked_sub(uptime))?;
+            return Some(Arc::new(Lifetime { server, number: None, gap: Some(gap) }));
+        };
         if let Some(latest) = self.recognize(server, sent) {
-            return latest;
+            return Some(latest);
         }
         let position = self.lifetimes.iter().position(|known| known.server.id == server.id);
         // A server that returns has kept its keys, unless it has been a replica in the meantime. If every
@@ -82,72 +145,94 @@ impl ServerHistory {
         let has_kept_keys =
             |known: &Arc<Lifetime>| server.was_promoted != Some(true) || Arc::ptr_eq(&known.server, server);
         let known = position.map(|position| self.lifetimes.remove(position)).filter(has_kept_keys);
-        let lifetime = known.unwrap_or_else(|| Arc::new(self.new_lifetime(server, uptime, now)));
+        let lifetime = known.unwrap_or_else(|| Arc::new(self.new_lifetime(server, location, uptime, now)));
         if self.lifetimes.len() == MAX_LIFETIMES {
             self.lifetimes.remove(0);
         }
         self.lifetimes.push(lifetime.clone());
-        (self.last_reply, self.unidentified) = (self.last_reply.max(Some(sent)), None);
-        lifetime
+        self.last_reply = self.last_reply.max(Some(sent));
+        Some(lifetime)
     }
 
-    /// Records a reply at `now` from a server that the backend has not identified yet.
-    ///
-    /// If the node has had an identified server, every such reply
-    /// counts as a new restart. Otherwise the node's server may never report an ID, so it does not wait.
-    pub(crate) fn record_unidentified(&mut self, now: Instant) -> Arc<Lifetime> {
-        let gap = self.last_reply.map(|_| Gap { until: now, is_failover: false });
-        let first = self.unidentified.take().filter(|_| gap.is_none());
-        let lifetime =
-            first.unwrap_or_else(|| Arc::new(Lifetime { server: Arc::default(), number: None, gap }));
-        self.unidentified.insert(lifetime).clone()
-    }
-
-    /// Returns the process that sent the latest reply.
-    pub(crate) fn latest(&self) -> Option<&Arc<Lifetime>> {
-        self.unidentified.as_ref().or(self.lifetimes.last())
-    }
-
-    fn new_lifetime(&mut self, server: &Arc<ServerInfo>, uptime: Option<Duration>, now: Instant) -> Lifetime {
-        // Without an uptime, the process may have started just now.
-        let started = now.checked_sub(uptime.unwrap_or_default());
-        let restart = started.map(|until| Gap { until, is_failover: false });
-        let gap = match (self.last_reply, server.started_from) {
-            (Some(until), _) if started < Some(until) => Some(Gap { until, is_failover: true }),
-            (_, Some(StartedFrom::AppendOnlyFile)) => None,
-            (Some(_), _) => restart,
-            (None, Some(StartedFrom::Snapshot)) => uptime.and(restart),
-            (None, _) => None,
-        };
+    fn new_lifetime(
+        &mut self,
+        server: &Arc<ServerInfo>,
+        location: Location,
+        uptime: Option<Duration>,
+        now: Instant,
+    ) -> Lifetime {
+        // A replacement without an uptime may have started just now. Assuming that of a first server would
+        // make every new process wait.
+        let uptime = uptime.or(self.last_reply.map(|_| Duration::ZERO));
+        let own = self.gap(server, location, self.last_reply, uptime.and_then(|it| now.checked_sub(it)));
         // An append-only file cannot bring back the locks that the previous process had already forgotten.
-        let gap = gap.max(self.lifetimes.last().and_then(|previous| previous.gap));
+        let gap = match (own, self.lifetimes.last().and_then(|previous| previous.gap)) {
+            (Some(own), Some(previous)) => Some(Gap { until: own.until.max(previous.until), ..own }),
+            (own, previous) => own.or(previous),
+        };
         self.processes = self.processes.wrapping_add(1);
         Lifetime { server: server.clone(), number: Some(self.processes), gap }
+    }
+
+    /// Applies the rule to a server that `started` no later than this time, which is `None` if the start is
+    /// unknown or was long ago. `last_reply` is the last reply of the node's previous server.
+    fn gap(
+        &self,
+        server: &ServerInfo,
+        location: Location,
+        last_reply: Option<Instant>,
+        started: Option<Instant>,
+    ) -> Option<Gap> {
+        let facts = Facts {
+            has_taken_over: started < last_reply,
+            is_replacement: last_reply.is_some() || location == Location::LocalReplacement,
+            started_from: server.started_from,
+            is_local: location != Location::Remote,
+            is_only_server: self.is_only_server,
+            has_append_only_file: server.is_persistent == Some(true),
+        };
+        let cause = facts.cause_of_wait()?;
+        let is_avoidable = Facts { has_append_only_file: true, ..facts }.cause_of_wait().is_none();
+        Some(Gap {
+            until: if cause == Cause::Failover { last_reply? } else { started? },
+            cause,
+            is_avoidable,
+        })
     }
 }
 
 impl Lifetime {
+    /// Describes a server that has replied at `now`, but has not reported its uptime yet.
+    pub(crate) fn pending(now: Instant) -> Arc<Self> {
+        let gap = Some(Gap { until: now, cause: Cause::Pending, is_avoidable: false });
+        Arc::new(Self { server: Arc::default(), number: None, gap })
+    }
+
+    /// Returns whether starting the server with `--appendonly yes` would end its wait, and is harmless. That
+    /// flag erases the data of a server that has only a snapshot.
+    pub(crate) fn needs_append_only_file(&self) -> bool {
+        self.gap.is_some_and(|gap| gap.is_avoidable)
+            && self.server.is_persistent == Some(false)
+            && self.server.started_from == Some(StartedFrom::Nothing)
+    }
+
     /// Returns whether both values describe the same server process.
     pub(crate) fn is_same_server(&self, other: &Self) -> bool {
-        self.is_identified() && self.server.id == other.server.id
+        self.server.id.is_some() && self.server.id == other.server.id
     }
+}
 
-    pub(crate) fn is_identified(&self) -> bool {
-        self.server.id.is_some()
-    }
-
+impl Gap {
     /// Returns how much longer the server must wait at `sent`, for a new lock whose keys have this `ttl`.
     /// Returns `None` if its grant of a request that was sent at that time is a vote.
-    #[must_use]
-    pub fn votes_in(&self, ttl: Duration, sent: Instant) -> Option<Duration> {
-        let until = self.gap?.until;
-        let end = until + ttl.min(MAX_WAIT);
-        (sent < end).then(|| end - sent.max(until))
+    pub(crate) fn wait(self, ttl: Duration, sent: Instant) -> Option<Duration> {
+        let end = self.until + ttl.min(MAX_WAIT);
+        (sent < end).then(|| end - sent.max(self.until))
     }
 }
 
 /// The longest wait. Without a limit, a harmless restart would lock a daily job out for a day.
-const MAX_WAIT: Duration = Duration::from_secs(60);
+pub(crate) const MAX_WAIT: Duration = Duration::from_secs(60);
 /// How many server processes a node remembers.
 const MAX_LIFETIMES: usize = 64;
 

@@ -146,38 +146,40 @@ async fn request_succeeds_even_if_the_query_for_server_details_is_rejected() {
 /// A server that fails to answer a probe may only be slow or still loading its data, so a later probe can
 /// succeed.
 #[tokio::test]
-async fn unanswered_query_for_server_details_is_repeated_while_the_uptime_is_needed() {
-    for kind in [BackendErrorKind::Transient, BackendErrorKind::Indeterminate] {
+async fn uptime_is_pending_until_three_probes_in_a_row_have_gone_unanswered() {
+    use BackendErrorKind::{Indeterminate, Transient};
+
+    for kind in [Transient, Indeterminate] {
         let link = FakeLink::new();
         link.answer_with(Err(kind));
-        for request in 1..20 {
+        for (request, error) in (1..).zip([Transient, Transient, Indeterminate]) {
+            // The server may close the connection when it is probed. The count must survive that.
+            link.reconnect();
             assert_eq!(link.request(Ok(1)).await, (true, request), "{kind}");
-            assert_eq!(link.uptime(), Err(BackendErrorKind::Transient), "{kind}");
+            assert_eq!([link.uptime(), link.uptime()], [Err(error); 2], "{kind}");
         }
         link.answer_with(Ok(Some(ID)));
-        assert!(link.request(Ok(1)).await.0);
-        assert_eq!(link.uptime(), Ok(10), "{kind}");
+        link.server().known().unanswered().at = now().checked_sub(FIRST_BACKOFF);
+        assert_eq!((link.request(Ok(1)).await, link.uptime()), ((true, 4), Ok(10)), "{kind}");
+        link.reconnect();
+        assert_eq!(link.uptime(), Err(Transient), "an answer resets the count");
     }
 }
 
-#[tokio::test]
-async fn unanswered_queries_for_server_details_back_off_unless_the_uptime_is_needed() {
-    let link = FakeLink::new();
-    link.answer_with(Err(BackendErrorKind::Indeterminate));
-    for _ in 0..1_000 {
-        // Simulate a server that closes the connection when it is probed. The backoff must survive the
-        // reconnection.
-        link.reconnect();
-        link.request(Ok(1)).await;
+#[test]
+fn unanswered_probes_back_off_exponentially_and_concurrent_probes_count_once() {
+    let (start, mut unanswered) = (now(), Unanswered::default());
+    let at = |millis| start + Duration::from_millis(millis);
+    (1..100).for_each(|end| unanswered.record(start, at(end)));
+    assert_eq!(unanswered.count, 1);
+    let mut probes = Vec::new();
+    for millis in (100..5_000).step_by(50) {
+        if unanswered.allows_probe(at(millis)) {
+            unanswered.record(at(millis), at(millis));
+            probes.push(millis);
+        }
     }
-    let probe_count = link.probe_count.load(Relaxed);
-    assert!((5..20).contains(&probe_count), "{probe_count}");
-    assert_eq!(link.uptime(), Err(BackendErrorKind::Transient));
-    assert_eq!(
-        link.request(Ok(1)).await,
-        (true, probe_count + 1),
-        "requesting the uptime must reset the backoff"
-    );
+    assert_eq!(probes, [100, 150, 400, 900, 1_900, 3_900]);
 }
 
 #[tokio::test]
@@ -313,7 +315,7 @@ fn error_for_an_unknown_uptime_advises_a_permission_only_if_it_is_missing() {
         ),
     ] {
         let server = KnownServer::default();
-        server.known().record_probe(Ok(Some(answer)));
+        server.known().record_probe(now(), Ok(Some(answer)));
         let error = server.uptime(now()).unwrap_err();
         assert_eq!(error.kind(), BackendErrorKind::Rejected);
         assert!(
@@ -347,9 +349,9 @@ async fn server_that_hides_its_uptime_is_not_asked_for_it_again() {
 #[test]
 fn failed_query_for_server_details_does_not_erase_an_earlier_answer() {
     let server = KnownServer::default();
-    server.known().record_probe(Ok(Some(ServerAnswer::parse(b"uptime_in_seconds:11", now(), now()))));
+    server.known().record_probe(now(), Ok(Some(ServerAnswer::parse(b"uptime_in_seconds:11", now(), now()))));
     for kind in [BackendErrorKind::Indeterminate, BackendErrorKind::Rejected] {
-        server.known().record_probe(Err(BackendError::new(kind, "x")));
+        server.known().record_probe(now(), Err(BackendError::new(kind, "x")));
         assert!(server.uptime(now()).is_ok(), "{kind}");
     }
 }
@@ -359,8 +361,11 @@ fn failed_query_for_server_details_does_not_erase_an_earlier_answer() {
 #[test]
 fn probe_after_a_script_flush_does_not_bring_back_the_flushed_scripts() {
     let server = KnownServer::default();
-    let probe =
-        || server.known().record_probe(Ok(Some(ServerAnswer { takes_hashes: true, ..answer_with_id(ID) })));
+    let probe = || {
+        server
+            .known()
+            .record_probe(now(), Ok(Some(ServerAnswer { takes_hashes: true, ..answer_with_id(ID) })))
+    };
     probe();
     server.record_script("hash");
     assert!(server.has_script("hash"));

@@ -4,6 +4,8 @@
 use std::slice;
 
 use redlock_tests::harness::server::Server;
+use rstest::rstest;
+use rustix::process::Signal;
 
 use crate::{
     cli::process::{CommandLine, Ended, soon},
@@ -53,9 +55,34 @@ fn waiting_run_explains_a_restart_and_starts_its_job_after_the_ttl() {
     let ended = process.finish();
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{ended:?}");
     let message = ended.full_err.lines().find(|line| line.contains("no quorum of servers is available"));
-    let parts =
-        [&server.address(), "has restarted", "in 5 s", "append-only file", "--trust-restarted-servers"];
+    let parts = [&server.address(), "has just started", "in 5 s", "docs/restarts.md"];
     assert!(message.is_some_and(|message| parts.iter().all(|part| message.contains(part))), "{ended:?}");
+}
+
+#[rstest]
+fn run_that_starts_after_a_crash_does_not_overlap_the_holder(
+    #[values(Server::start_with, Server::start_elsewhere)] start: fn(&[&str]) -> Server,
+) {
+    let mut servers = [start(&[])];
+    let line = CommandLine::new(&servers, "run --trust-restarted-servers --ttl 1h x");
+    let holder = line.script("touch started; exec sleep 600").start();
+    assert!(soon(|| holder.path("started").exists()), "{}", holder.err());
+    servers[0].restart_empty();
+    let [run, status] = run_and_status(&servers, "");
+    assert!(run.code == 69 && run.full_err.contains("has just started"), "{run:?}");
+    assert!(status.code == 69 && status.out.contains("votes in"), "{status:?}");
+    holder.signal(Signal::TERM);
+    holder.finish();
+}
+
+#[test]
+fn new_server_elsewhere_with_an_append_only_file_works_silently_if_it_is_the_only_server() {
+    let servers = [(); 3].map(|()| Server::start_elsewhere(&["--appendonly", "yes"]));
+    for options in ["", "--wait 1m "] {
+        let run = CommandLine::new(&servers[..1], &format!("run {options}x -- true")).finish();
+        assert_eq!((run.code, run.full_err.as_str()), (0, ""), "{options}");
+    }
+    assert_eq!([codes(&servers[..1], ""), codes(&servers, "")], [[0, 0], [69, 69]]);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! Each runtime has a separate connection. In most tests, one client holds a lock, and the server restarts
 //! empty. A second client then calls `try_lock`, while the idle connection of one of its runtimes still
 //! describes the old server process. The call pauses before and after each request, so that the test can
-//! choose where each step runs.
+//! choose where each step runs. Every test runs with `max_ttl` and with the default guard.
 //!
 //! When a runtime that has lent a connection ends, any call outside tokio in the same process can fail if it
 //! uses the restart guard. The tests that borrow connections therefore run in child processes.
@@ -13,8 +13,8 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use futures_util::future::{BoxFuture, Either, FutureExt as _, select};
 use redlock_core::{
-    Error, Lock, Redlock, TokioRuntime,
-    node::{Acquire, AcquireReply, BackendError, Extend, LockBackend, Release, ReleaseReply},
+    Error, Lock, Redlock, RedlockBuilder, TokioRuntime,
+    node::{Acquire, AcquireReply, BackendError, Extend, LockBackend, Release, ReleaseReply, ServerInfo},
 };
 use redlock_tests::harness::{adapter::Adapter, server::Server};
 use rstest::rstest;
@@ -39,8 +39,9 @@ const NAME: &str = "job";
 #[rstest]
 fn guard_holds_if_a_call_resends_on_another_runtime_and_moves_back(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+    #[values(Some(TTL), None)] max_ttl: Option<Duration>,
 ) {
-    let mut scene = Scene::new(|server| adapter.open(&server.url()));
+    let mut scene = Scene::new(max_ttl, |server| adapter.open(&server.url()));
     let (idle, other) = (scene.connect(current_thread()), current_thread());
     let held = scene.hold_and_restart();
     let mut call = scene.call();
@@ -53,8 +54,9 @@ fn guard_holds_if_a_call_resends_on_another_runtime_and_moves_back(
 #[rstest]
 fn guard_holds_if_a_delayed_request_is_sent_on_another_runtime(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+    #[values(Some(TTL), None)] max_ttl: Option<Duration>,
 ) {
-    let mut scene = Scene::new(|server| adapter.open(&server.url()));
+    let mut scene = Scene::new(max_ttl, |server| adapter.open(&server.url()));
     let (idle, other) = (scene.connect(current_thread()), current_thread());
     let held = scene.hold_and_restart();
     let mut call = scene.call();
@@ -63,10 +65,12 @@ fn guard_holds_if_a_delayed_request_is_sent_on_another_runtime(
     assert_no_vote(idle.block_on(call.finish()), &held);
 }
 
-#[test]
-fn guard_holds_outside_tokio_if_the_lending_runtime_ends() {
+#[rstest]
+fn guard_holds_outside_tokio_if_the_lending_runtime_ends(
+    #[values(Some(TTL), None)] max_ttl: Option<Duration>,
+) {
     in_child_process(|| {
-        let mut scene = Scene::new(borrowing_node);
+        let mut scene = Scene::new(max_ttl, borrowing_node);
         let [lender, _idle] = [(); 2].map(|()| scene.connect(multi_thread()));
         let held = scene.hold_and_restart();
         scene.reconnect(&lender);
@@ -79,10 +83,12 @@ fn guard_holds_outside_tokio_if_the_lending_runtime_ends() {
 
 /// A caller outside tokio borrows from the first multi-thread runtime in the node's list. Removing an earlier
 /// entry must not move the idle runtime ahead of the lending runtime.
-#[test]
-fn guard_holds_outside_tokio_if_an_unrelated_runtime_ends() {
+#[rstest]
+fn guard_holds_outside_tokio_if_an_unrelated_runtime_ends(
+    #[values(Some(TTL), None)] max_ttl: Option<Duration>,
+) {
     in_child_process(|| {
-        let mut scene = Scene::new(borrowing_node);
+        let mut scene = Scene::new(max_ttl, borrowing_node);
         let [brief, lender, _idle] =
             [current_thread(), multi_thread(), multi_thread()].map(|runtime| scene.connect(runtime));
         let held = scene.hold_and_restart();
@@ -94,10 +100,12 @@ fn guard_holds_outside_tokio_if_an_unrelated_runtime_ends() {
     });
 }
 
-#[test]
-fn call_outside_tokio_succeeds_if_unrelated_runtimes_end() {
+#[rstest]
+fn call_outside_tokio_succeeds_if_unrelated_runtimes_end(
+    #[values(Some(TTL), None)] max_ttl: Option<Duration>,
+) {
     in_child_process(|| {
-        let mut scene = Scene::new(borrowing_node);
+        let mut scene = Scene::new(max_ttl, borrowing_node);
         let [earlier, _lender, later] =
             [current_thread(), multi_thread(), multi_thread()].map(|runtime| scene.connect(runtime));
         let mut call = scene.call();
@@ -121,14 +129,15 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(open: impl FnOnce(&Server) -> Arc<dyn LockBackend>) -> Self {
+    fn new(max_ttl: Option<Duration>, open: impl FnOnce(&Server) -> Arc<dyn LockBackend>) -> Self {
         let (home, server) = (multi_thread(), Server::start());
         let (sender, pauses) = mpsc::unbounded_channel();
         let info: String = server.command(&["INFO", "server"]);
         let old_id = info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap().into();
         let node = Stepped { inner: open(&server), old_id, pauses: sender };
         let builder = Redlock::builder(TokioRuntime::new(home.handle().clone())).node(node);
-        let redlock = builder.max_ttl(TTL).node_timeout(SOON).build().unwrap();
+        let redlock =
+            max_ttl.into_iter().fold(builder, RedlockBuilder::max_ttl).node_timeout(SOON).build().unwrap();
         Self { redlock, pauses: Some(pauses), server, home }
     }
 
@@ -244,6 +253,10 @@ impl LockBackend for Stepped {
 
     async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
         self.inner.release(request).await
+    }
+
+    fn server(&self) -> Option<Arc<ServerInfo>> {
+        self.inner.server()
     }
 
     /// Makes the server's first process look old enough to vote, so that the tests need not wait for it. Like

@@ -87,8 +87,8 @@ async fn redis_rs_cluster_backend_conforms() {
     let suite = Suite::new(&backend, &runtime).node(&node).second(&second).slack(SLACK).timeout(TIMEOUT);
     let passed = suite.check().await.unwrap();
     // The suite may skip only the checks that pause or kill a server, which `cluster.rs` covers, and the
-    // checks of watching keys and of the uptime, which a Cluster node does not support.
-    let expected = ["stop", "down", "watch", "how long its server"];
+    // checks of watching keys and of restarts, which a Cluster node does not support.
+    let expected = ["stop", "down", "watch", "how long its server", "no server ID"];
     let known = |reason: &str| expected.iter().any(|part| reason.contains(part));
     assert!(passed.skipped().iter().all(|(_, reason)| known(reason)), "{passed}");
     for server in &cluster.servers {
@@ -173,7 +173,7 @@ async fn assert_conforms_on(
     let (watches, skipped): (Vec<&str>, Vec<&str>) =
         skipped.into_iter().partition(|check| check.contains("watch"));
     let (uptimes, skipped): (Vec<&str>, Vec<&str>) =
-        skipped.into_iter().partition(|check| check.contains("uptime"));
+        skipped.into_iter().partition(|check| check.contains("uptime") || check.contains("server_id"));
     assert_eq!(watches.is_empty(), node.backend_opens_connections, "{passed}");
     assert_eq!(uptimes.is_empty(), node.backend_opens_connections, "{passed}");
     if node.can_be_killed {

@@ -1,5 +1,5 @@
-//! Tests that the default restart guard finds its evidence in the `INFO` of real servers. The rules and their
-//! timing are tested in simulated time, in `in_memory/restart_evidence.rs`.
+//! Tests that the default restart guard finds its facts in the `INFO` of real servers. The rules and their
+//! timing are tested in simulated time, in `in_memory/default_guard.rs`.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use redlock_tests::harness::{
     proxy::Proxy,
     server::{Server, eventually},
 };
+use rstest::rstest;
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
@@ -39,7 +40,7 @@ async fn restarted_server_waits_unless_it_has_reloaded_its_append_only_file() {
         redlock.lock("x", TTL).await.unwrap().forget();
         // The server still reports that its append-only file is enabled.
         server.restart_empty();
-        assert_waits(&redlock, "has restarted").await;
+        assert_waits(&redlock, "has just started").await;
     }
 }
 
@@ -51,7 +52,7 @@ async fn rewritten_append_only_file_does_not_pass_for_a_reloaded_one() {
     server.command::<()>(&["SET", "data", "1"]);
     server.command::<()>(&["BGREWRITEAOF"]);
     assert!(eventually(SOON, || server.info("persistence", "aof_base_size") > 0.0).await);
-    assert_waits(&redlock, "has restarted").await;
+    assert_waits(&redlock, "has just started").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -64,19 +65,71 @@ async fn new_manager_waits_for_a_server_that_loaded_a_snapshot() {
     let reports_snapshot = server.command::<String>(&["INFO", "persistence"]).contains("rdb_last_load_keys");
     for adapter in ADAPTERS {
         let result = new_manager(adapter, [server.url()]).try_lock(format!("{adapter:?}"), TTL).await;
-        assert_eq!(result.is_err_and(|error| error.to_string().contains("has restarted")), reports_snapshot);
+        assert_eq!(
+            result.is_err_and(|error| error.to_string().contains("has just started")),
+            reports_snapshot
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn server_that_takes_over_an_address_waits() {
-    let servers = Server::start_some(2);
-    assert!(eventually(SOON, || servers[1].info("server", "uptime_in_seconds") >= 3.0).await);
-    for adapter in ADAPTERS {
+async fn server_that_takes_over_an_address_waits_even_with_max_ttl() {
+    let (servers, max_ttl) = (Server::start_some(2), Duration::from_secs(5));
+    let is_old = |server: &Server| server.info("server", "uptime_in_seconds") > max_ttl.as_secs_f64();
+    assert!(eventually(2 * SOON, || servers.iter().all(is_old)).await);
+    for (adapter, sets_max_ttl) in ADAPTERS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let proxy = Proxy::to(&servers[0]);
-        let redlock = known(adapter, proxy.url()).await;
+        let builder = adapter.manager_of([proxy.url()]).node_timeout(SOON);
+        let redlock = if sets_max_ttl { builder.max_ttl(max_ttl) } else { builder }.build().unwrap();
+        // An inspection is enough to know a server.
+        redlock.inspect("x").await.unwrap();
         proxy.redirect_to(&servers[1]);
         proxy.cut();
-        assert_waits(&redlock, "has taken over from another server").await;
+        let error = redlock.lock("x", max_ttl).await.unwrap_err().to_string();
+        assert!(error.contains("has taken over from another server"), "{error}");
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_manager_gets_no_held_lock_after_every_server_has_crashed(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+    #[values(Server::start_with, Server::start_elsewhere)] start: fn(&[&str]) -> Server,
+    #[values(1, 3)] count: usize,
+) {
+    let mut servers: Vec<_> = (0..count).map(|_| start(&[])).collect();
+    let holder = adapter.manager(&servers).node_timeout(SOON).trust_restarted_servers().build().unwrap();
+    let held = holder.lock("x", TTL).await.unwrap();
+    servers.iter_mut().for_each(Server::restart_empty);
+    assert_waits(&new_manager(adapter, servers.iter().map(Server::url)), "has just started").await;
+    assert!(held.is_valid());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn append_only_file_exempts_a_new_server_elsewhere_only_if_it_is_the_only_server(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+) {
+    let stock = Server::start_elsewhere(&[]);
+    // Redis 6.2 does not report that it loaded no snapshot.
+    let is_empty = stock.command::<String>(&["INFO", "persistence"]).contains("rdb_last_load_keys");
+    let remedy = if is_empty { "start it with `--appendonly yes`" } else { "docs/restarts.md" };
+    assert_waits(&new_manager(adapter, [stock.url()]), remedy).await;
+
+    let servers = [(); 3].map(|()| Server::start_elsewhere(&["--appendonly", "yes"]));
+    assert_waits(&new_manager(adapter, servers.iter().map(Server::url)), "docs/restarts.md").await;
+    drop(new_manager(adapter, [servers[0].url()]).try_lock("y", TTL).await.unwrap());
+}
+
+/// The server may not report that it has reloaded such a file, and the error must not ask for one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_whose_file_has_no_preamble_is_not_told_to_create_a_file() {
+    let mut server = Server::start_elsewhere(&["--appendonly", "yes", "--aof-use-rdb-preamble", "no"]);
+    let redlock = known(Adapter::RedisRs, server.url()).await;
+    server.restart();
+    if server.info("persistence", "aof_base_size") == 0.0 {
+        assert_waits(&redlock, "s (see \"Avoiding the wait\"").await;
+    } else {
+        drop(redlock.lock("x", TTL).await.unwrap());
     }
 }

@@ -201,7 +201,7 @@ async fn uptime_is_unknown_if_the_server_forbids_info_in_scripts() {
     }
 }
 
-/// Without `max_ttl` the client does not need the uptime, so it backs off when probes keep failing. Only
+/// Without `max_ttl`, the server votes once three probes have failed, and the client then backs off. Only
 /// redis-rs is tested, because fred cannot connect through a proxy that closes the connection on `INFO`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn info_command_is_sent_less_often_if_it_makes_a_proxy_disconnect() {
@@ -211,6 +211,7 @@ async fn info_command_is_sent_less_often_if_it_makes_a_proxy_disconnect() {
         _ => fake::Reply::usual(command),
     });
     let redlock = Adapter::RedisRs.manager_of([server.url()]).node_timeout(SOON).build().unwrap();
+    drop(redlock.lock("first", MAX_TTL).retry_count(10).await.unwrap());
     for _ in 0..50 {
         redlock.try_lock("a", MAX_TTL).await.unwrap().unlock().await.unwrap();
     }

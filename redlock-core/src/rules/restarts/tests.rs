@@ -1,4 +1,4 @@
-//! Tests which evidence makes a server wait, and for how long.
+//! Tests which servers wait, and for how long.
 
 use std::sync::LazyLock;
 
@@ -21,23 +21,55 @@ fn server(id: impl ToString, started_from: StartedFrom) -> Arc<ServerInfo> {
 
 /// Records a reply at `now` from a server that started at `started`. Returns its wait for a lock with `TTL`.
 fn reply(history: &mut ServerHistory, server: &Arc<ServerInfo>, started: u64, now: u64) -> Option<u64> {
-    let lifetime = history.record(server, Some(at(now) - at(started)), at(now), at(now));
-    lifetime.votes_in(TTL, at(now)).map(|wait| wait.as_secs())
+    wait(history, server, Some(at(now) - at(started)), TTL, now).map(|wait| wait.as_secs())
+}
+
+/// Records a reply at `now` from a remote server, and returns its wait for a lock with this `ttl`.
+fn wait(
+    history: &mut ServerHistory,
+    server: &Arc<ServerInfo>,
+    uptime: Option<Duration>,
+    ttl: Duration,
+    now: u64,
+) -> Option<Duration> {
+    history.record(Some(server), Location::Remote, uptime, at(now), at(now))?.gap?.wait(ttl, at(now))
 }
 
 /// Returns the history of a node whose first server started at 0 s and last replied at 100 s.
 fn known() -> ServerHistory {
-    let mut history = ServerHistory::default();
+    let mut history = ServerHistory::new(3);
     let first = server("first", Nothing);
     assert_eq!([50, 100].map(|now| reply(&mut history, &first, 0, now)), [None; 2]);
     history
 }
 
 #[test]
-fn new_client_waits_only_for_a_server_that_loaded_a_snapshot() {
-    for (data, wait) in [(Nothing, None), (AppendOnlyFile, None), (Snapshot, Some(7))] {
-        assert_eq!(reply(&mut ServerHistory::default(), &server("a", data), 0, 3), wait, "{data:?}");
+fn new_client_waits_unless_the_server_has_reloaded_an_append_only_file() {
+    for (data, wait) in [(Nothing, Some(7)), (AppendOnlyFile, None), (Snapshot, Some(7))] {
+        assert_eq!(reply(&mut ServerHistory::new(3), &server("a", data), 0, 3), wait, "{data:?}");
     }
+}
+
+#[test]
+fn server_without_an_id_is_judged_by_its_uptime_at_each_reply() {
+    let (mut history, anonymous) = (ServerHistory::new(3), Arc::default());
+    let waits =
+        [(0, 3), (0, 100), (200, 204)].map(|(started, now)| reply(&mut history, &anonymous, started, now));
+    assert_eq!(waits, [Some(7), None, Some(6)]);
+}
+
+#[test]
+fn append_only_file_is_advised_only_if_it_ends_the_wait_and_erases_no_data() {
+    let is_advised = |mut history: ServerHistory, started_from| {
+        let server =
+            ServerInfo { is_persistent: Some(false), started_from, ..(*server("b", Nothing)).clone() };
+        let lifetime = history.record(Some(&server.into()), Location::Remote, Some(TTL), at(200), at(200));
+        lifetime.unwrap().needs_append_only_file()
+    };
+    let data = [Some(Nothing), Some(Snapshot), None];
+    assert_eq!(data.map(|data| is_advised(ServerHistory::new(1), data)), [true, false, false]);
+    assert!(!is_advised(ServerHistory::new(3), Some(Nothing)));
+    assert!(!is_advised(ServerHistory { is_only_server: true, ..known() }, Some(Nothing)));
 }
 
 #[test]
@@ -63,40 +95,21 @@ fn append_only_file_does_not_end_the_wait_for_an_earlier_restart() {
 }
 
 #[test]
-fn new_server_without_an_uptime_waits_from_its_first_reply() {
-    let wait = |mut history: ServerHistory| {
-        history.record(&server("b", Snapshot), None, at(500), at(500)).votes_in(TTL, at(500))
-    };
-    assert_eq!((wait(known()), wait(ServerHistory::default())), (Some(TTL), None));
-}
-
-#[test]
-fn every_unidentified_reply_of_a_known_node_counts_as_a_restart() {
-    let mut history = known();
-    for now in [200, 204, 300].map(at) {
-        let lifetime = history.record_unidentified(now);
-        assert_eq!(lifetime.votes_in(TTL, now), Some(TTL));
-    }
-}
-
-#[test]
-fn node_that_is_never_identified_does_not_wait() {
-    let mut history = ServerHistory::default();
-    for now in [0, 100].map(at) {
-        let lifetime = history.record_unidentified(now);
-        assert_eq!(lifetime.votes_in(TTL, now), None);
-    }
+fn server_without_an_uptime_waits_only_if_it_has_replaced_a_known_server() {
+    let waits =
+        [known(), ServerHistory::new(3)].map(|mut it| wait(&mut it, &server("b", Snapshot), None, TTL, 500));
+    assert_eq!(waits, [Some(TTL), None]);
 }
 
 #[test]
 fn wait_lasts_for_at_most_a_minute() {
-    let lifetime = known().record(&server("b", Nothing), Some(Duration::ZERO), at(200), at(200));
-    assert_eq!(lifetime.votes_in(Duration::from_secs(86_400), at(201)), Some(Duration::from_secs(59)));
+    let (uptime, day) = (Some(Duration::from_secs(1)), Duration::from_secs(86_400));
+    assert_eq!(wait(&mut known(), &server("b", Nothing), uptime, day, 201), Some(Duration::from_secs(59)));
 }
 
 #[test]
 fn connections_that_lead_to_different_shards_cause_only_one_wait() {
-    let mut history = ServerHistory::default();
+    let mut history = ServerHistory::new(3);
     let promoted = |id| Arc::new(ServerInfo { was_promoted: Some(true), ..(*server(id, Nothing)).clone() });
     let shards = [promoted("a"), promoted("b")];
     let waits = (100..130).map(|now| reply(&mut history, &shards[now as usize % 2], 0, now));
@@ -118,8 +131,40 @@ fn history_of_a_server_that_keeps_restarting_stays_small() {
     assert_eq!(history.lifetimes.len(), MAX_LIFETIMES);
 }
 
+fn any_facts() -> impl Strategy<Value = Facts> {
+    let data = prop::option::of(prop::sample::select(&[Nothing, Snapshot, AppendOnlyFile]));
+    (any::<[bool; 5]>(), data).prop_map(|(flags, started_from)| {
+        let [has_taken_over, is_replacement, is_local, is_only_server, has_append_only_file] = flags;
+        Facts { has_taken_over, is_replacement, started_from, is_local, is_only_server, has_append_only_file }
+    })
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+    #[test]
+    fn server_votes_at_once_only_if_it_has_kept_its_locks_or_counts_as_new(facts in any_facts()) {
+        let has_kept_locks = facts.started_from == Some(AppendOnlyFile);
+        let has_run_before = facts.is_replacement || facts.started_from == Some(Snapshot);
+        let may_be_new = facts.is_local || facts.is_only_server && facts.has_append_only_file;
+        let votes = !facts.has_taken_over && (has_kept_locks || may_be_new && !has_run_before);
+        prop_assert_eq!(facts.cause_of_wait().is_none(), votes);
+        prop_assert_eq!(facts.cause_of_wait() == Some(Cause::Failover), facts.has_taken_over);
+    }
+
+    #[test]
+    fn evidence_of_a_restart_or_a_further_server_never_ends_a_wait(facts in any_facts()) {
+        let with_more_reason_to_wait = [
+            Facts { has_taken_over: true, ..facts },
+            Facts { is_replacement: true, ..facts },
+            Facts { started_from: Some(Snapshot), ..facts },
+            Facts { is_local: false, ..facts },
+            Facts { is_only_server: false, ..facts },
+        ];
+        for other in with_more_reason_to_wait {
+            prop_assert!(facts.cause_of_wait().is_none() || other.cause_of_wait().is_some(), "{:?}", other);
+        }
+    }
 
     /// Each step may restart the server, and then gets a reply whose uptime is up to 2 s too short.
     #[test]
@@ -137,8 +182,7 @@ proptest! {
             }
             now += after;
             let uptime = Duration::from_secs((now - started).saturating_sub(error));
-            let lifetime = history.record(&current, Some(uptime), at(now), at(now));
-            let votes = lifetime.votes_in(Duration::from_secs(ttl), at(now)).is_none();
+            let votes = wait(&mut history, &current, Some(uptime), Duration::from_secs(ttl), now).is_none();
             let has_passed = |seconds| forgot.is_none_or(|forgot| now >= forgot + seconds);
             prop_assert!(if votes { has_passed(ttl) } else { !has_passed(ttl + 2) }, "step {}", step);
         }

@@ -1,5 +1,5 @@
-//! Tests the first rule of the default restart guard: a server waits before it votes on new locks if the lock
-//! manager has evidence that it forgot locks. The last tests cover the errors while too few servers may vote.
+//! Tests the default restart guard, under which a server that has just started waits before it votes on new
+//! locks. The last tests cover the errors while too few servers may vote.
 
 use std::{
     sync::{
@@ -16,6 +16,7 @@ use redlock_core::{
     node::{Acquire, AcquireReply, Extend, Release, ReleaseReply, ServerInfo},
 };
 use redlock_tests::harness::{Harness, ms, outcome_codes, s};
+use rstest::rstest;
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -28,7 +29,7 @@ async fn known(harness: &Harness) -> Redlock {
 }
 
 /// Requests the name `x` in one of `KINDS` ways, without waiting for a holder.
-pub(crate) async fn try_kind(redlock: &Redlock, kind: usize) -> Result<Lock, Error> {
+async fn try_kind(redlock: &Redlock, kind: usize) -> Result<Lock, Error> {
     match kind {
         0 => redlock.try_lock("x", TTL).await,
         1 => redlock.try_lock(["x", "y"], TTL).await,
@@ -39,13 +40,14 @@ pub(crate) async fn try_kind(redlock: &Redlock, kind: usize) -> Result<Lock, Err
     }
 }
 
-pub(crate) const KINDS: usize = 6;
+const KINDS: usize = 6;
 
 #[test]
 fn restarted_servers_grant_no_kind_of_lock_until_the_ttl_has_passed() {
-    for (nodes, kind) in [1, 3].into_iter().flat_map(|nodes| (0..KINDS).map(move |kind| (nodes, kind))) {
+    let cases = [1, 3].into_iter().flat_map(|nodes| (0..KINDS).map(move |kind| (nodes, kind)));
+    for ((nodes, kind), is_new) in cases.flat_map(|case| [(case, false), (case, true)]) {
         Harness::new(nodes).test(async |harness| {
-            let second = known(harness).await;
+            let second = if is_new { harness.redlock() } else { known(harness).await };
             let first = harness.redlock().lock("x", TTL).await.unwrap();
             harness.nodes.iter().for_each(MemoryBackend::restart_empty);
             for pause in [0, 9_999] {
@@ -60,35 +62,18 @@ fn restarted_servers_grant_no_kind_of_lock_until_the_ttl_has_passed() {
 }
 
 #[test]
-fn error_names_the_restarted_server_the_wait_and_the_remedies() {
+fn error_names_the_restarted_server_the_wait_and_the_remedy() {
     Harness::new(1).test(async |harness| {
         let redlock = known(harness).await;
         harness.nodes[0].restart_empty();
         harness.sleep(3_000).await;
         let error = redlock.try_lock("x", TTL).await.unwrap_err().to_string();
-        let reason = "node 0: temporary error: the server has restarted and may have lost earlier locks; it can \
-                      vote on this lock in 7 s (to avoid such waits, give the server an append-only file, or \
-                      accept the risk of two holders with `trust_restarted_servers()` or the redlock \
-                      command's --trust-restarted-servers)";
+        let reason = "node 0: temporary error: the server has just started and may have lost earlier locks; it \
+                      can vote on this lock in 7 s (see \"Avoiding the wait\" in docs/restarts.md)";
+        assert!(include_str!("../../../docs/restarts.md").contains("# Avoiding the wait\n"));
         assert!(error.contains(reason), "{error}");
         harness.assert_free("x");
     });
-}
-
-#[test]
-fn refusal_or_inspection_is_enough_to_know_a_server() {
-    for inspects in [false, true] {
-        Harness::new(1).test(async |harness| {
-            let (_first, second) = (harness.redlock().lock("x", TTL).await.unwrap(), harness.redlock());
-            assert!(if inspects {
-                second.inspect("x").await.is_ok()
-            } else {
-                second.try_lock("x", TTL).await.is_err()
-            });
-            harness.nodes[0].restart_empty();
-            assert!(matches!(second.try_lock("x", TTL).await, Err(Error::NoQuorum(_))), "{inspects}");
-        });
-    }
 }
 
 #[test]
@@ -142,11 +127,13 @@ fn trusted_servers_vote_at_once_after_an_empty_restart() {
     });
 }
 
-#[test]
-fn known_node_has_no_vote_until_its_new_server_is_identified() {
+#[rstest]
+fn known_node_has_no_vote_until_its_new_server_is_identified(
+    #[values(BackendErrorKind::Transient, BackendErrorKind::Indeterminate)] pending: BackendErrorKind,
+) {
     Harness::new(1).test(async |harness| {
         let is_identified = Arc::new(AtomicBool::new(true));
-        let second = harness.redlock_over(|node| LateIdentity { node, is_identified: is_identified.clone() });
+        let second = harness.redlock_over(|node| LateIdentity::new(node, &is_identified, pending));
         let _first = harness.redlock().lock("x", TTL).await.unwrap();
         assert!(matches!(second.try_lock("x", TTL).await, Err(Error::Contended(_))));
         harness.sleep(100).await;
@@ -155,9 +142,40 @@ fn known_node_has_no_vote_until_its_new_server_is_identified() {
         harness.nodes[0].start();
         is_identified.store(false, Relaxed);
         let error = second.try_lock("y", TTL).await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)) && error.to_string().contains("identified"), "{error}");
+        assert!(matches!(error, Error::NoQuorum(_)) && error.to_string().contains("not reported"), "{error}");
         is_identified.store(true, Relaxed);
         assert!(second.try_lock("y", TTL).await.is_ok());
+    });
+}
+
+#[test]
+fn new_node_has_no_vote_while_its_uptime_is_pending_unless_its_server_keeps_ignoring_the_question() {
+    use BackendErrorKind::{Indeterminate, Transient};
+
+    Harness::new(1).test(async |harness| {
+        for (pending, sets_max_ttl, votes) in
+            [(Transient, false, false), (Indeterminate, false, true), (Indeterminate, true, false)]
+        {
+            let node = LateIdentity::new(harness.nodes[0].clone(), &Arc::default(), pending);
+            let builder = Redlock::builder(harness.runtime.clone()).node(node);
+            let builder = if sets_max_ttl { builder.max_ttl(TTL).unknown_uptime_votes() } else { builder };
+            match builder.build().unwrap().try_lock(format!("{pending} {votes}"), TTL).await {
+                Ok(_) => assert!(votes, "{pending}"),
+                Err(error) => assert!(!votes && matches!(error, Error::NoQuorum(_)), "{pending}: {error}"),
+            }
+        }
+    });
+}
+
+#[test]
+fn backend_that_reports_only_an_uptime_is_guarded() {
+    Harness::new(1).test(async |harness| {
+        let redlock =
+            harness.redlock_over(|node| LateIdentity { node, is_identified: Arc::default(), pending: None });
+        assert!(redlock.try_lock("x", TTL).await.is_ok());
+        harness.nodes[0].restart_empty();
+        let (lock, took) = harness.timed(redlock.lock("y", TTL).retry_forever()).await;
+        assert!(lock.is_ok() && (TTL..TTL + s(1)).contains(&took), "{took:?}");
     });
 }
 
@@ -218,9 +236,17 @@ fn pool_is_not_contended_if_only_waiting_servers_show_a_holder_of_one_name() {
 
 /// A node whose backend may not know its server yet, as when a grant arrives in time but the probe does not.
 #[derive(Debug)]
-pub(crate) struct LateIdentity {
-    pub(crate) node: MemoryBackend,
-    pub(crate) is_identified: Arc<AtomicBool>,
+struct LateIdentity {
+    node: MemoryBackend,
+    is_identified: Arc<AtomicBool>,
+    /// The kind of error that `uptime` returns until the server is identified, if any.
+    pending: Option<BackendErrorKind>,
+}
+
+impl LateIdentity {
+    fn new(node: MemoryBackend, is_identified: &Arc<AtomicBool>, pending: BackendErrorKind) -> Self {
+        Self { node, is_identified: is_identified.clone(), pending: Some(pending) }
+    }
 }
 
 #[async_trait]
@@ -242,7 +268,9 @@ impl LockBackend for LateIdentity {
     }
 
     fn uptime(&self) -> Result<Duration, BackendError> {
-        self.server().ok_or_else(|| BackendError::new(BackendErrorKind::Transient, "not known yet"))?;
-        self.node.uptime()
+        match self.pending.filter(|_| self.server().is_none()) {
+            Some(kind) => Err(BackendError::new(kind, "not known yet")),
+            None => self.node.uptime(),
+        }
     }
 }
