@@ -122,6 +122,18 @@ impl Proxy {
         format!("redis://127.0.0.1:{}", self.port)
     }
 
+    /// Makes the proxy listen on 127.0.0.2 too, and returns that URL. The restart guard treats a server at
+    /// that address like a server on another machine.
+    pub fn listen_elsewhere(&self) -> String {
+        let listener = std::net::TcpListener::bind(("127.0.0.2", self.port)).expect("a free port");
+        listener.set_nonblocking(true).expect("a socket option");
+        let control = self.control.clone();
+        self.runtime.as_ref().expect("a running proxy").spawn(async move {
+            listen(TcpListener::from_std(listener).expect("a listener"), control).await;
+        });
+        format!("redis://127.0.0.2:{}", self.port)
+    }
+
     /// Forwards new connections to `server`. Open connections remain with the previous server.
     pub fn redirect_to(&self, server: &Server) {
         self.control.server.store(server.port(), Ordering::Relaxed);

@@ -2,9 +2,9 @@
 //!
 //! Worker processes compete for a few locks. Under each lock, a worker increments a counter in a file (a
 //! *record*) that has no other protection, and logs every step to its *history*. Meanwhile two *nemesis*
-//! threads inject faults into the servers, the network and the workers. Afterwards the checker verifies that
-//! no two workers relied on a lock at the same time, that no increment was lost, and that the fencing tokens
-//! of each resource are unique and in order.
+//! threads inject faults into the servers, the network and the workers, and a third thread restarts servers
+//! without their data. Afterwards the checker verifies that no two workers relied on a lock at the same time,
+//! that no increment was lost, and that the fencing tokens of each resource are unique and in order.
 //!
 //! No lock can prevent a late write by a process that is paused between checking its lock's validity and
 //! writing. The nemesis therefore never pauses a worker in that window, although it may kill the worker. A
@@ -41,13 +41,12 @@ mod checker;
 pub(super) mod history;
 mod nemesis;
 pub(super) mod record;
-mod restarts;
 pub(super) mod worker;
 
 /// The settings of a chaos run.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How long faults are injected. [`Fault::Forget`] follows the other faults, for a fifth of this time.
+    /// How long faults are injected.
     pub length: Duration,
     /// The minimum time for which the workers continue after the last fault.
     pub calm: Duration,
@@ -121,7 +120,7 @@ pub fn run(plan: &Plan, program: &Path) -> io::Result<Report> {
     let end = Instant::now() + plan.length;
     let mut seeds = ChaCha8Rng::seed_from_u64(plan.seed);
     let concurrent: Vec<_> = plan.faults.iter().copied().filter(|fault| *fault != Fault::Forget).collect();
-    let mut injected: Vec<InjectedFault> = thread::scope(|scope| {
+    let injected: Vec<InjectedFault> = thread::scope(|scope| {
         let mut start = || {
             let rng = ChaCha8Rng::from_rng(&mut seeds);
             scope.spawn(|| {
@@ -130,15 +129,17 @@ pub fn run(plan: &Plan, program: &Path) -> io::Result<Report> {
                 injected
             })
         };
-        let nemeses = [start(), start()];
+        let mut nemeses = vec![start(), start()];
+        // The default restart guard trusts an only server that has an append-only file.
+        if plan.faults.contains(&Fault::Forget) && plan.nodes > 1 {
+            let rng = ChaCha8Rng::from_rng(&mut seeds);
+            nemeses.push(scope.spawn(|| nemesis::inject_empty_restarts(&fleet, rng, end)));
+        }
         let joined = nemeses
             .into_iter()
             .map(|nemesis| nemesis.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
         joined.flatten().collect()
     });
-    if plan.faults.contains(&Fault::Forget) {
-        injected.extend(restarts::inject(&fleet, seeds, plan.length / 5));
-    }
     let mut report = Report { complaints: wait_for_progress(plan)?, ..Report::default() };
     report.complaints.extend(fleet.end());
     let mut entries = Vec::new();
@@ -236,6 +237,8 @@ pub(crate) struct Fleet<'a> {
 pub(crate) struct Node {
     server: Server,
     proxy: Proxy,
+    /// When the server last restarted without its data.
+    forgot_at: Option<Instant>,
 }
 
 /// A handle for starting, pausing and killing one worker process.
@@ -252,14 +255,16 @@ impl<'a> Fleet<'a> {
         // time limit makes a server reply with BUSY almost as soon as an endless script starts.
         let options = ["--appendonly", "yes", "--appendfsync", "always", "--lua-time-limit", "5"];
         let servers = Server::start_some_with(nodes, &options);
-        let with_proxy =
-            |server: Server| Mutex::new(Node { proxy: Proxy::without_recording(&server), server });
+        let with_proxy = |server: Server| {
+            Mutex::new(Node { proxy: Proxy::without_recording(&server), server, forgot_at: None })
+        };
         Self { nodes: servers.into_iter().map(with_proxy).collect(), workers: Vec::new() }
     }
 
     fn start(plan: &Plan, program: &'a Path) -> Self {
         let mut fleet = Self::of_nodes(plan.nodes);
-        let urls = fleet.urls();
+        // The default restart guard gives no guarantee for servers at 127.0.0.1.
+        let urls: Vec<_> = (0..plan.nodes).map(|node| fleet.node(node).proxy.listen_elsewhere()).collect();
         let worker = |number: usize| {
             let config = WorkerConfig {
                 number,

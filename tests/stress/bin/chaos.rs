@@ -30,7 +30,7 @@ struct Arguments {
 
 #[derive(Debug, Args)]
 struct Run {
-    /// How long to inject faults, in seconds; `forget` follows the other faults, for a fifth of this time
+    /// How long to inject faults, in seconds
     #[arg(long, default_value_t = 60)]
     seconds: u64,
     /// The number of worker processes

@@ -25,6 +25,7 @@ use redlock_tests::{
 /// Simulates clients, nodes and a faulty network for each seed, and checks the lock's guarantees after every
 /// step.
 #[derive(Debug, Parser)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 struct Arguments {
     /// How many seeds to run
     #[arg(long, default_value_t = 20_000)]
@@ -42,6 +43,9 @@ struct Arguments {
     /// Set `max_ttl`, which protects against every restart that loses data
     #[arg(long)]
     guard: bool,
+    /// Turn the default restart guard off, so that the fault `forget` causes two holders and fails the run
+    #[arg(long, conflicts_with = "guard")]
+    trust_restarted_servers: bool,
     /// Measure how many round trips a fenced lock takes when 1, 2, 4 and 16 clients compete for it
     #[arg(long)]
     contention: bool,
@@ -71,7 +75,12 @@ fn main() -> ExitCode {
 impl Arguments {
     fn run(&self, seed: u64, faults: Faults) -> Run {
         let fencing = if self.fenced { Fencing::Always } else { Fencing::Sometimes };
-        Run { fencing, guard: self.guard, ..Run::new(seed, faults) }
+        Run {
+            fencing,
+            guard: self.guard,
+            trusts_restarts: self.trust_restarted_servers,
+            ..Run::new(seed, faults)
+        }
     }
 }
 

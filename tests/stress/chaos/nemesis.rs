@@ -7,13 +7,14 @@ use std::{
     io::{self, Write},
     net::TcpStream,
     str::FromStr,
+    sync::MutexGuard,
     thread,
     time::{Duration, Instant},
 };
 
 use rand::{RngExt, rngs::ChaCha8Rng, seq::SliceRandom};
 
-use super::{Fleet, history::now};
+use super::{Fleet, Node, history::now, worker::MAX_TTL};
 use crate::{
     harness::proxy::AfterDrop,
     harness::server::{ReservedPort, Server},
@@ -50,19 +51,16 @@ pub enum Fault {
     KillWorker,
     /// A worker is paused with SIGSTOP, and later resumed.
     StopWorker,
-    /// One server restarts without its data, under the conditions of the default restart guard. Other faults
-    /// would break those conditions, so `restarts.rs` injects this fault after they have ended.
+    /// Servers restart without their data, usually a majority, so that only the default restart guard
+    /// prevents two holders. Meanwhile some workers are paused, and one worker restarts.
     Forget,
     /// All servers lose their data (`FLUSHALL`). Redlock cannot guarantee mutual exclusion under this fault.
     Flush,
-    /// A majority of the servers restart without their data. The workers do not set `max_ttl`, so this
-    /// fault can break mutual exclusion.
-    RestartEmpty,
 }
 
 impl Fault {
-    /// Every kind of fault, including the two that can break mutual exclusion.
-    pub const ALL: [Self; 17] = [
+    /// Every kind of fault, including the one that can break mutual exclusion.
+    pub const ALL: [Self; 16] = [
         Self::KillNode,
         Self::StopNode,
         Self::Pause,
@@ -79,7 +77,6 @@ impl Fault {
         Self::StopWorker,
         Self::Forget,
         Self::Flush,
-        Self::RestartEmpty,
     ];
 
     /// Returns the faults under which the lock must still guarantee mutual exclusion.
@@ -92,7 +89,7 @@ impl Fault {
     /// lock.
     #[must_use]
     pub fn breaks_assumptions(self) -> bool {
-        matches!(self, Self::Flush | Self::RestartEmpty)
+        self == Self::Flush
     }
 
     /// Returns the name that selects this fault in the `--faults` option.
@@ -115,7 +112,6 @@ impl Fault {
             Self::StopWorker => "stop-worker",
             Self::Forget => "forget",
             Self::Flush => "flush",
-            Self::RestartEmpty => "restart-empty",
         }
     }
 }
@@ -193,6 +189,61 @@ pub(crate) fn inject(
     }
 }
 
+/// Injects [`Fault::Forget`] until `end`. The pauses let the restarted servers vote again most of the time.
+pub(super) fn inject_empty_restarts(fleet: &Fleet, mut rng: ChaCha8Rng, end: Instant) -> Vec<InjectedFault> {
+    let mut injected = Vec::new();
+    loop {
+        let pause = Duration::from_millis(rng.random_range(1_000..5_000));
+        if Instant::now() + pause >= end {
+            return injected;
+        }
+        thread::sleep(pause);
+        injected.push(restart_empty(fleet, &mut rng));
+    }
+}
+
+fn restart_empty(fleet: &Fleet, rng: &mut ChaCha8Rng) -> InjectedFault {
+    let number = fleet.nodes.len();
+    let target_count = if rng.random_bool(0.8) { rng.random_range(number / 2 + 1..=number) } else { 1 };
+    let (nodes, mut held) = pick_nodes(fleet, rng, target_count);
+    let mut workers: Vec<_> = fleet.workers.iter().filter_map(|worker| worker.try_lock().ok()).collect();
+    workers.shuffle(rng);
+    let newcomer = workers.pop();
+    // Most holds are shorter than a restart. A paused worker still holds its lock afterwards.
+    workers.truncate(fleet.workers.len() / 2);
+    workers.retain(|worker| worker.stop());
+    let from = now();
+    thread::scope(|scope| {
+        for node in held.iter_mut().map(|node| &mut **node) {
+            scope.spawn(|| node.begin(Fault::Forget, Duration::ZERO));
+        }
+    });
+    drop(held);
+    // A new worker has no evidence of the restart.
+    if let Some(mut worker) = newcomer {
+        worker.kill();
+        worker.start();
+    }
+    thread::sleep(Duration::from_millis(rng.random_range(200..700)));
+    workers.iter().for_each(|worker| worker.resume());
+    InjectedFault { fault: Fault::Forget, from, to: now(), nodes, worker: None }
+}
+
+/// Picks `count` random nodes, and waits until no other nemesis thread uses them.
+fn pick_nodes<'a>(
+    fleet: &'a Fleet,
+    rng: &mut ChaCha8Rng,
+    count: usize,
+) -> (Vec<usize>, Vec<MutexGuard<'a, Node>>) {
+    let mut nodes: Vec<usize> = (0..fleet.nodes.len()).collect();
+    nodes.shuffle(rng);
+    nodes.truncate(count);
+    // Every nemesis thread locks the nodes' mutexes in ascending order, which prevents deadlocks.
+    nodes.sort_unstable();
+    let held = nodes.iter().map(|node| fleet.node(*node)).collect();
+    (nodes, held)
+}
+
 /// Applies `fault` to random targets, waits for a random time, and removes the fault again.
 fn inject_one(fleet: &Fleet, rng: &mut ChaCha8Rng, fault: Fault) -> InjectedFault {
     let mut injection =
@@ -222,17 +273,11 @@ fn inject_one(fleet: &Fleet, rng: &mut ChaCha8Rng, fault: Fault) -> InjectedFaul
             let minority = (number - 1) / 2;
             let target_count = match rng.random_range(0..100) {
                 _ if fault == Fault::Flush => number,
-                _ if fault == Fault::RestartEmpty => number - minority,
                 0..60 => 1,
                 60..80 => minority,
                 _ => number - minority,
             };
-            let mut nodes: Vec<usize> = (0..number).collect();
-            nodes.shuffle(rng);
-            nodes.truncate(target_count);
-            // Every nemesis thread locks the nodes' mutexes in ascending order, which prevents deadlocks.
-            nodes.sort_unstable();
-            let mut held: Vec<_> = nodes.iter().map(|node| fleet.node(*node)).collect();
+            let (nodes, mut held) = pick_nodes(fleet, rng, target_count);
             injection.from = now();
             let undo: Vec<_> = held.iter_mut().map(|node| node.begin(fault, length)).collect();
             thread::sleep(length);
@@ -247,15 +292,15 @@ fn inject_one(fleet: &Fleet, rng: &mut ChaCha8Rng, fault: Fault) -> InjectedFaul
 }
 
 /// A port or connection that must be kept open for as long as a fault is active.
-pub(super) enum FaultResources {
+enum FaultResources {
     Nothing,
     Master { _port: ReservedPort },
     Script { _connection: io::Result<TcpStream> },
 }
 
-impl super::Node {
-    pub(super) fn begin(&mut self, fault: Fault, length: Duration) -> FaultResources {
-        let Self { server, proxy } = self;
+impl Node {
+    fn begin(&mut self, fault: Fault, length: Duration) -> FaultResources {
+        let Self { server, proxy, .. } = self;
         match fault {
             Fault::KillNode => server.kill(),
             Fault::StopNode => server.pause(),
@@ -282,15 +327,23 @@ impl super::Node {
             }
             Fault::Busy => return FaultResources::Script { _connection: endless_script(server) },
             Fault::Flush => server.command::<()>(&["FLUSHALL"]),
-            Fault::Forget | Fault::RestartEmpty => server.restart_empty(),
+            Fault::Forget => self.forget(),
             Fault::KillWorker | Fault::StopWorker => {}
         }
         FaultResources::Nothing
     }
 
-    pub(super) fn end(&mut self, fault: Fault, resources: FaultResources) {
-        let Self { server, proxy } = self;
+    fn forget(&mut self) {
+        self.server.restart_empty();
+        self.forgot_at = Some(Instant::now());
+    }
+
+    fn end(&mut self, fault: Fault, resources: FaultResources) {
+        let Self { server, proxy, forgot_at } = self;
         match fault {
+            // Reloading the append-only file would hide a recent loss from new workers, which the default
+            // restart guard does not cover.
+            Fault::KillNode if forgot_at.is_some_and(|at| at.elapsed() < MAX_TTL) => self.forget(),
             Fault::KillNode => server.restart(),
             Fault::StopNode => server.resume(),
             Fault::Delay => proxy.delay_replies(Duration::ZERO),
@@ -313,7 +366,6 @@ impl super::Node {
             | Fault::Cut
             | Fault::Forget
             | Fault::Flush
-            | Fault::RestartEmpty
             | Fault::KillWorker
             | Fault::StopWorker => {}
         }

@@ -28,8 +28,11 @@ use super::{
 };
 use crate::harness::adapter::Adapter;
 
-/// The range of the workers' TTLs, in milliseconds.
-pub(super) const TTL_MS: Range<u64> = 300..2_000;
+/// The TTL of each resource's locks. The default restart guard protects a lock only from calls whose TTL is
+/// at least as long, so all workers use the same TTL for a resource, and no extension exceeds that TTL.
+const TTLS: [Duration; 4] = [MAX_TTL, Duration::from_millis(1_200), Duration::from_millis(700), MIN_TTL];
+const MIN_TTL: Duration = Duration::from_millis(300);
+pub(super) const MAX_TTL: Duration = Duration::from_secs(2);
 
 /// The settings of one worker, which the parent process passes on the command line.
 #[derive(Clone, Debug)]
@@ -143,14 +146,13 @@ impl<'a> Worker<'a> {
     pub(crate) async fn operation(&mut self) -> io::Result<()> {
         self.hold += 1;
         let resource = self.rng.random_range(0..self.config.records);
-        let ttl = Duration::from_millis(self.rng.random_range(TTL_MS));
         let since = now();
         let name = match self.config.broken {
             // Deliberate bug: no other worker locks this name, so the record is unprotected.
             Some(Broken::OwnLocks) => format!("chaos:{resource}:{}", self.config.number),
             _ => format!("chaos:{resource}"),
         };
-        let request = self.redlock.lock(name, ttl);
+        let request = self.redlock.lock(name, ttl_of(resource));
         let request = request
             .retry_delay(Duration::from_millis(40))
             .retry_jitter(Duration::from_millis(30))
@@ -193,7 +195,7 @@ impl<'a> Worker<'a> {
         let read = record::read(&self.config.folder, resource)?;
         self.think(0..60).await;
         while self.rng.random_bool(0.3) {
-            let ttl = Duration::from_millis(self.rng.random_range(TTL_MS));
+            let ttl = self.rng.random_range(MIN_TTL..=ttl_of(resource));
             let since = now();
             match lock.extend(ttl).await {
                 Ok(()) => {
@@ -318,6 +320,10 @@ impl Holding<'_> {
         flock(self.busy, FlockOperation::Unlock)?;
         Ok(())
     }
+}
+
+fn ttl_of(resource: usize) -> Duration {
+    TTLS[resource % TTLS.len()]
 }
 
 fn outcome(error: &Error) -> Outcome {

@@ -20,13 +20,12 @@ use redlock_core::{Error, Lease, Lock, LockRequest, Redlock, Runtime, Token, Unl
 use super::{Outcome, World, checks::Hold, faults::Fault};
 use crate::harness::sim_runtime::{SimRuntime, poll_once};
 
-/// One task of a client. A client is a process with one lock manager, which all of its tasks share.
+/// One task of a client. A client is a process with one current lock manager, which all of its tasks share.
 pub(super) struct Client {
     pub(super) world: Arc<World>,
     /// The index of the client that this task belongs to.
     pub(super) number: usize,
     pub(super) process: SimRuntime,
-    pub(super) redlock: Redlock,
     pub(super) rng: ChaCha8Rng,
     /// The random generator for cancellations. It is separate from `rng`, so that disabling cancellations
     /// does not change the task's other choices.
@@ -76,8 +75,10 @@ impl Client {
             0..5 => {
                 let RandomRequest { mut request, shared } = self.request(&mut rng);
                 let min_hold = rng.random_bool(0.2).then(|| millis(rng.random_range(1..MAX_MIN_HOLD_MILLIS)));
+                // The margin keeps the minimum hold from raising the TTL.
+                let longest = self.world.common_ttl.map_or(Duration::MAX, |ttl| ttl * 9 / 10);
                 if let Some(min_hold) = min_hold {
-                    request = request.min_hold(min_hold);
+                    request = request.min_hold(min_hold.min(longest));
                 }
                 let neglected = self.world.faults.has(Fault::Cancel) && rng.random_bool(0.1);
                 match self.await_request(request, neglected.then(|| rng.random_range(0..2_000))).await {
@@ -116,12 +117,13 @@ impl Client {
     fn request(&self, rng: &mut ChaCha8Rng) -> RandomRequest {
         let is_long = self.world.max_ttl > MAX_TTL && rng.random_bool(0.3);
         let ttl = if is_long { self.world.max_ttl } else { ttl(rng) };
+        let (redlock, ttl) = (self.redlock(), self.world.common_ttl.unwrap_or(ttl));
         let kind = if self.world.sharing { rng.random_range(0..8) } else { 0 };
         let request = match rng.random_range(0..4) {
-            _ if kind == 1 => self.redlock.lock_any(RESOURCES, ttl),
-            _ if kind == 2 => self.redlock.semaphore("s", PERMITS).lock(ttl),
-            0 => self.redlock.lock(RESOURCES, ttl),
-            _ => self.redlock.lock(*RESOURCES.choose(rng).expect("RESOURCES is not empty"), ttl),
+            _ if kind == 1 => redlock.lock_any(RESOURCES, ttl),
+            _ if kind == 2 => redlock.semaphore("s", PERMITS).lock(ttl),
+            0 => redlock.lock(RESOURCES, ttl),
+            _ => redlock.lock(*RESOURCES.choose(rng).expect("RESOURCES is not empty"), ttl),
         };
         let request = match rng.random_range(0..4) {
             0 => request.retry_forever(),
@@ -158,7 +160,7 @@ impl Client {
         for _ in 0..rng.random_range(0..4) {
             self.sleep(rng.random_range(0..1_000)).await;
             let extended = if rng.random_bool(0.8) {
-                lock.extend(ttl(rng)).await
+                lock.extend(ttl(rng).min(self.world.common_ttl.unwrap_or(MAX_TTL))).await
             } else {
                 let kept = lock.keep_alive();
                 self.sleep(rng.random_range(0..2_000)).await;
@@ -310,7 +312,7 @@ impl Client {
     /// Takes over the lock that was last offered for transfer, if any, and holds it.
     async fn take_over(&self, rng: &mut ChaCha8Rng) {
         let Some(parts) = self.world.take_transfer(rng.random_bool(0.5)) else { return };
-        match self.redlock.from_parts(&parts).await {
+        match self.redlock().from_parts(&parts).await {
             Ok(lock) => {
                 self.trace(|| "took a lock over".to_owned());
                 if parts.min_hold.is_some() {
@@ -370,6 +372,10 @@ impl Client {
                 error => panic!("client {}: {error}", self.number),
             },
         );
+    }
+
+    fn redlock(&self) -> Redlock {
+        self.world.state().managers[self.number].clone()
     }
 
     async fn sleep(&self, length: u64) {

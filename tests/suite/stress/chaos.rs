@@ -54,11 +54,9 @@ fn checker_detects_two_holders_when_all_nodes_lose_their_data() {
 
 #[test]
 fn mutual_exclusion_holds_under_the_faults_that_redlock_is_designed_to_tolerate() {
-    // `Forget` needs several quiet seconds, so only the longer run in `./tests/run` injects it.
-    let faults: Vec<_> = Fault::survivable().into_iter().filter(|fault| *fault != Fault::Forget).collect();
     // On a busy machine, a run may end before any worker has written. A violation in any run fails the test.
     let is_conclusive = (0..MAX_RUNS).any(|_| {
-        let Report { verdict, complaints, .. } = short_run(faults.clone(), None);
+        let Report { verdict, complaints, .. } = short_run(Fault::survivable(), None);
         assert_eq!(verdict.violations, []);
         let is_about_fencing = |complaint: &&String| complaint.contains("fencing token");
         assert_eq!(complaints.iter().find(is_about_fencing), None);
