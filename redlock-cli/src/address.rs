@@ -27,3 +27,13 @@ pub(crate) fn scheme_and_address(url: &str) -> (&str, &str) {
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
     (scheme, authority.rsplit('@').next().unwrap_or_default())
 }
+
+/// Names the settings in which a valid URL or address differs from a plain `host:port`.
+pub(crate) fn settings(url: &str) -> impl Iterator<Item = &'static str> {
+    let (scheme, rest) = url.trim().split_once("://").unwrap_or(("", url.trim()));
+    let uses_tls = ["rediss", "valkeys"].iter().any(|tls| scheme.eq_ignore_ascii_case(tls));
+    let path = rest.split(['?', '#']).next().and_then(|rest| rest.split_once('/'));
+    let has_database = path.is_some_and(|(_, database)| !database.trim_start_matches('0').is_empty());
+    let settings = [(uses_tls, "TLS"), (rest.contains('@'), "login"), (has_database, "database")];
+    settings.into_iter().filter_map(|(is_set, name)| is_set.then_some(name))
+}

@@ -12,7 +12,7 @@ use redlock_redis_rs::{
 #[cfg(feature = "tls")]
 use crate::tls::TlsFiles;
 use crate::{
-    address::{host_and_port, is_socket, is_url, scheme_and_address},
+    address::{host_and_port, is_socket, is_url, scheme_and_address, settings},
     arguments,
     exit::{Failure, USAGE},
     output::Output,
@@ -98,7 +98,27 @@ pub(crate) fn open_list(
             opened => opened.map_err(|error| invalid_entry(&error.to_string())),
         }
     };
-    urls.iter().enumerate().map(open_next).collect()
+    let nodes = urls.iter().enumerate().map(open_next).collect::<Result<_, _>>()?;
+    check_bare_addresses(&urls).map_err(|message| Failure::new(USAGE, format!("{source}: {message}")))?;
+    Ok(nodes)
+}
+
+/// Refuses a list such as `rediss://a,b,c/2`, whose author expects one entry's settings to apply to all. The
+/// run would otherwise connect without TLS, or lock in another database than the other clients.
+fn check_bare_addresses(urls: &[&str]) -> Result<(), String> {
+    let entries = || (1..).zip(urls).filter(|(_, url)| !is_socket(url));
+    for ((position, url), (other_position, other)) in
+        entries().flat_map(|it| entries().map(move |other| (it, other)))
+    {
+        let missing = settings(other).find(|setting| settings(url).all(|own| own != *setting));
+        if let Some(setting) = missing.filter(|_| !(url.contains("://") && other.contains("://"))) {
+            return Err(format!(
+                "entry {position} lacks the {setting} that entry {other_position} has; write a whole URL for each \
+                 server, as in rediss://:password@a/2,rediss://:password@b/2"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses a value of `REDLOCK_NODES` that seems to have lost servers. A client with a shorter list has a
@@ -236,6 +256,28 @@ mod tests {
         }
         let message = error(Some("unix:///my dir/a@b.sock"), "").unwrap_or_default();
         assert!(message.contains(" socket path") && !message.contains("password"), "{message}");
+    }
+
+    #[test]
+    fn bare_address_must_not_lack_the_settings_of_another_entry() {
+        for (list, expected) in [
+            ("redis://a,b,c/2", "entry 1 lacks the database that entry 3 has"),
+            ("a,b,c/2", "entry 1 lacks the database that entry 3 has"),
+            ("redis://a,b/2", "entry 1 lacks the database that entry 2 has"),
+            ("redis://a/2,b", "entry 2 lacks the database that entry 1 has"),
+            ("redis://:secret@a,b:6380", "entry 2 lacks the login that entry 1 has"),
+            #[cfg(feature = "tls")]
+            ("rediss://a,b,c", "entry 2 lacks the TLS that entry 1 has"),
+        ] {
+            for message in [error(Some(list), ""), error(None, list)].map(Option::unwrap_or_default) {
+                assert!(message.contains(expected) && !message.contains("secret"), "{list}: {message}");
+            }
+        }
+        for list in
+            ["redis://a,b,c", "a/2,b/2", "redis://a/0,b", "redis://a/1,redis://:secret@b", "unix:///1,b"]
+        {
+            assert_eq!(error(None, list), None, "{list}");
+        }
     }
 
     #[test]

@@ -211,7 +211,11 @@ fn check_spelling(rest: &str, scheme: &Scheme, schemes: &[Scheme]) -> Result<(),
     let is_space = |letter: char| letter.is_whitespace() || letter.is_control();
     let later_words = rest.split(|letter| matches!(letter, ',' | ';') || is_space(letter)).skip(1);
     let mut later_schemes = later_words.filter_map(|word| word.split_once("://"));
-    if later_schemes.any(|(name, _)| find_scheme(name, schemes).is_some()) {
+    // In `user:password@a,user:password@b`, the parser would take all but the last host for the password.
+    let mut later_logins =
+        rest.split_once('@').into_iter().flat_map(|(_, rest)| rest.split([',', ';']).skip(1));
+    let is_login = |word: &str| word.rsplit_once('@').is_some_and(|(login, _)| login.contains(':'));
+    if later_schemes.any(|(name, _)| find_scheme(name, schemes).is_some()) || later_logins.any(is_login) {
         return Err(InvalidUrl::SeveralServers);
     }
     let (authority, after_authority) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
@@ -348,6 +352,8 @@ mod tests {
             ("redis://a\r\nredis://b\r\n", InvalidUrl::SeveralServers),
             ("redis://a;REDIS://b", InvalidUrl::SeveralServers),
             ("redis://a:1,b:1", InvalidUrl::SeveralServers),
+            ("redis://default:pw@a,default:pw@b", InvalidUrl::SeveralServers),
+            ("redis://:pw@a:1/2;:pw@b:1/2", InvalidUrl::SeveralServers),
             ("redis+unix:///a,redis+unix:///b", InvalidUrl::SeveralServers),
             ("redis://u:p/w@a", InvalidUrl::Unencoded),
             ("redis://u:p?w@a", InvalidUrl::Unencoded),
