@@ -64,6 +64,7 @@ pub(crate) fn monitored(
     let builder =
         if admission.trusts_restarted_servers { builder.trust_restarted_servers() } else { builder };
     let builder = if admission.allows_eviction { builder.allow_eviction() } else { builder };
+    let builder = if admission.unknown_uptime_votes { builder.unknown_uptime_votes() } else { builder };
     let redlock = admission.max_ttl.into_iter().fold(builder, RedlockBuilder::max_ttl).build()?;
     Ok((redlock, monitor))
 }
@@ -360,10 +361,6 @@ impl LockBackend for MonitoredNode {
 
     fn uptime(&self) -> Result<Duration, BackendError> {
         self.node.uptime()
-    }
-
-    fn known_uptime(&self) -> Result<Duration, BackendError> {
-        self.node.known_uptime()
     }
 }
 

@@ -15,13 +15,15 @@ use std::{
 use redlock_core::{BackendError, Resources};
 
 use crate::{
-    client::ClientConnection,
+    client::{ClientConnection, LeadsTo},
     command::Command,
     denial::{is_hash_denied, retryable_denial},
+    error::classify,
     futures::{box_cold, within},
+    info::ServerAnswer,
     known_server::{now, probe_timeout},
     link::{Deadline, Link, NumberedReply},
-    reply::Reply,
+    reply::{Reply, Value},
 };
 
 /// The state that is needed to carry out one request on one node: the link, the deadline, and whether to
@@ -68,9 +70,8 @@ impl<'a, C: ClientConnection> Call<'a, C> {
     /// send the script's hash.
     fn ready_connection(&self, command: &mut Command<'_>) -> Option<(u64, C)> {
         self.link.open_connection(self.deadline.start, |server| {
-            let may_probe = self.voting_keys.is_some() && self.link.probes_server();
-            let is_ready =
-                self.caller_enforces_timeout && (!may_probe || server.needs_no_probe(self.deadline.start));
+            let is_ready = self.caller_enforces_timeout
+                && (self.voting_keys.is_none() || server.needs_no_probe(self.deadline.start));
             if is_ready && self.script_hash(command).is_some_and(|hash| server.has_script(hash)) {
                 command.use_evalsha();
             }
@@ -92,7 +93,8 @@ impl<'a, C: ClientConnection> Call<'a, C> {
                 self.within(self.deadline.remaining(), request).await
             }
         };
-        if let Some(keys) = self.needs_probe() {
+        // A Cluster is probed only after a reply, so that a hung shard does not get a second command.
+        if let Some(keys) = self.needs_probe().filter(|_| self.link.leads_to != LeadsTo::Cluster) {
             return box_cold(self.with_probe(keys, request)).await;
         }
         let reply = request.await.map_err(|error| self.explain_error(error))?;
@@ -112,7 +114,7 @@ impl<'a, C: ClientConnection> Call<'a, C> {
 
     /// Returns the hash of the command's script, if the link keeps track of which scripts its server knows.
     fn script_hash(&self, command: &Command<'_>) -> Option<&'static str> {
-        command.hash().filter(|_| self.link.probes_server())
+        command.hash().filter(|_| self.link.identifies_server())
     }
 
     /// Checks that a reply fits its command, and remembers which scripts the server has run.
@@ -135,12 +137,9 @@ impl<'a, C: ClientConnection> Call<'a, C> {
     }
 
     /// Returns the keys to send with a probe, or `None` if this request needs no probe. A probe may be needed
-    /// if the reply counts towards a quorum, and the server is still unknown or its uptime has to be kept up
-    /// to date.
+    /// if the reply counts towards a quorum, and the server is still unknown or its last answer is too old.
     fn needs_probe(&self) -> Option<&'a Resources> {
-        self.voting_keys.filter(|_| {
-            self.link.probes_server() && !self.link.server(|it| it.needs_no_probe(self.deadline.start))
-        })
+        self.voting_keys.filter(|_| !self.link.server(|it| it.needs_no_probe(self.deadline.start)))
     }
 
     /// Runs a request, and sends a probe alongside it if one is due.
@@ -151,12 +150,31 @@ impl<'a, C: ClientConnection> Call<'a, C> {
     ) -> Result<T, BackendError> {
         let link = &self.link;
         let probe = || async {
+            let timeout = probe_timeout(self.deadline.remaining());
+            if !link.identifies_server() {
+                return self.within(timeout, pin!(self.probe_eviction(keys))).await;
+            }
             let server = link.destination();
-            let send = |mut command| async move { self.exchange(&mut command).await };
-            let probe = server.probe(keys, now, || link.is_connected(), send);
-            self.within(probe_timeout(self.deadline.remaining()), pin!(probe)).await
+            let (key, send) =
+                (server.probe_key(keys), |mut command| async move { self.exchange(&mut command).await });
+            self.within(timeout, pin!(server.probe(&key, now, || link.is_connected(), send))).await
         };
         link.destination().run_with_probe(|| link.server(Arc::clone), probe, request).await
+    }
+
+    /// Asks a Cluster or a caller-managed connection whether its server evicts keys.
+    ///
+    /// The probe bypasses the link, so that neither an error nor an odd reply can replace the connection.
+    async fn probe_eviction(&self, keys: &Resources) -> Result<Option<ServerAnswer>, BackendError> {
+        let (sent_at, timeout) = (now(), self.deadline.timeout);
+        let Some((_, mut connection)) = self.link.open_connection(sent_at, |_| true) else {
+            return Err(self.link.timed_out(timeout));
+        };
+        match connection.send(C::pack(&Command::eviction_info(keys)), timeout).await? {
+            Value::Text(text) => Ok(Some(ServerAnswer::parse_eviction(&text, sent_at))),
+            Value::Error(text) => Err(classify(&text).into()),
+            _ => Ok(None),
+        }
     }
 
     /// Runs a request, and fails with a timeout error if it takes longer than `limit`.
@@ -210,7 +228,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::{Argument, Node, Value, scripts::SERVER_INFO};
+    use crate::{Argument, Node, scripts::SERVER_INFO};
 
     /// A connection to a fake server whose `run_id` is the given number.
     ///

@@ -254,6 +254,11 @@ impl<'a> Command<'a> {
         Self { shape: Shape::Value, ..Self::eval(&scripts::SERVER_INFO, keys, [note, None, None]) }
     }
 
+    /// Returns the probe that reads only the server's eviction policy and memory limit.
+    pub(crate) fn eviction_info(keys: &'a Resources) -> Self {
+        Self { shape: Shape::Value, ..Self::eval(&scripts::EVICTION_INFO, keys, [None; 3]) }
+    }
+
     /// Returns a plain `INFO` command, which probes the server without a script. Some proxies close the
     /// connection when they receive this command, because it has no key.
     pub(crate) fn info() -> Self {

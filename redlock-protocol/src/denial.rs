@@ -19,6 +19,15 @@ pub(crate) fn is_denied(name: &str, error: &BackendError) -> bool {
         && (no_permission || UNSUPPORTED_COMMAND_TEXTS.iter().any(|phrase| text.contains(phrase)))
 }
 
+/// Returns `true` if the error `text`, from a command or from inside a script, blames the Redis user's
+/// permissions.
+pub(crate) fn is_permission_error(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    text.starts_with("noperm")
+        || text.contains("user executing the script")
+        || text.contains("acl failure in script")
+}
+
 /// Returns `true` if `EVALSHA` failed because the script is no longer cached, or because `EVALSHA` itself is
 /// denied.
 pub(crate) fn is_hash_denied(error: &BackendError) -> bool {

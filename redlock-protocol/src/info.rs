@@ -94,6 +94,20 @@ impl ServerAnswer {
         Self::parse(INFO_REFUSED_PREFIX.as_bytes(), now, now)
     }
 
+    /// Parses the reply to [`Command::eviction_info`](crate::Command::eviction_info).
+    pub(crate) fn parse_eviction(reply: &[u8], now: Instant) -> Self {
+        let Self { info: reported, is_hidden, .. } = Self::parse(reply, now, now);
+        let mut info = ServerInfo::default();
+        (info.eviction_policy, info.max_memory) = (reported.eviction_policy.clone(), reported.max_memory);
+        Self { info: Arc::new(info), is_hidden, ..Self::hidden(now) }
+    }
+
+    /// Records that the server hides its details because the Redis user may not call `INFO`.
+    pub(crate) fn denied(mut self) -> Self {
+        Arc::make_mut(&mut self.info).is_denied = true;
+        self
+    }
+
     /// Parses the reply to a plain `INFO` command. The server's `run_id` is discarded, because the reply may
     /// come from a proxy in front of several servers, and so may not identify the server that stores the
     /// lock.

@@ -3,15 +3,14 @@
 //! A probe is a command that reads the server's `INFO`. The lock manager needs the server's identity, so that
 //! a server that is listed as two nodes gets only one vote. It needs the uptime for the restart guard, which
 //! denies a vote to a recently restarted server, because that server may have lost its locks. The probe also
-//! reports whether the server evicts keys, and which commands the Redis user may call. Probes are sent
-//! together with lock requests, so they usually cost no extra round trip.
+//! reports whether the server evicts keys, and which commands the Redis user may call.
+//!
+//! A server's settings can change at any time, so the probe is repeated every 5 s. Probes are sent together
+//! with lock requests, so they usually cost no extra round trip, and an idle connection carries none.
 
 use std::{
     pin::pin,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -23,7 +22,7 @@ use redlock_core::{
 
 use crate::{
     command::Command,
-    denial::{is_denied, sentinel_error},
+    denial::{is_denied, is_permission_error, sentinel_error},
     error::classify,
     futures::box_cold,
     info::ServerAnswer,
@@ -55,28 +54,24 @@ struct Known {
     scripts: Vec<&'static str>,
     /// The server's address, if the connection leads to the client's own machine.
     local_address: Option<LocalAddress>,
-    node: Arc<SharedProbeState>,
-}
-
-/// The probing state that is shared by all successive connections of a link, so that it survives a
-/// reconnection.
-#[derive(Debug, Default)]
-struct SharedProbeState {
-    unanswered: Mutex<Unanswered>,
-    /// Whether the lock manager has asked to keep the server's details up to date. If so, the server is
-    /// probed repeatedly instead of once per connection.
-    needs_uptime: AtomicBool,
+    /// The key with which the server was identified. Later probes use the same key, because a sharding proxy
+    /// could route another key to another server, which would look like a failover.
+    probe_key: Option<Resources>,
+    /// All successive connections of a link share this value, so that it survives a reconnection.
+    unanswered: Arc<Mutex<Unanswered>>,
 }
 
 /// The probes that got no answer although the accompanying request succeeded, since the last answer.
 ///
 /// Some servers answer requests but never a probe. Each probe then delays its request, or makes the server
-/// close the connection. After [`MAX_UNANSWERED`] such probes, probing therefore backs off exponentially.
+/// close the connection. After [`MAX_UNANSWERED`] such probes, a server that has never answered therefore gets
+/// only one probe in each [`PROBE_INTERVAL`].
 #[derive(Debug, Default)]
 struct Unanswered {
     count: u32,
     /// When the last counted probe failed.
     at: Option<Instant>,
+    has_ever_answered: bool,
 }
 
 impl Unanswered {
@@ -84,13 +79,14 @@ impl Unanswered {
     /// one slow moment fails all of them.
     fn record(&mut self, sent: Instant, now: Instant) {
         if self.at <= Some(sent) {
-            *self = Self { count: self.count.saturating_add(1), at: Some(now) };
+            (self.count, self.at) = (self.count.saturating_add(1), Some(now));
         }
     }
 
     fn allows_probe(&self, now: Instant) -> bool {
-        let Some(doublings) = self.count.checked_sub(MAX_UNANSWERED) else { return true };
-        self.at.is_none_or(|at| now >= at + FIRST_BACKOFF * (1 << doublings.min(MAX_DOUBLINGS)))
+        self.has_ever_answered
+            || self.count < MAX_UNANSWERED
+            || self.at.is_none_or(|at| now >= at + PROBE_INTERVAL)
     }
 }
 
@@ -101,16 +97,15 @@ impl Known {
     }
 
     fn unanswered(&self) -> MutexGuard<'_, Unanswered> {
-        self.node.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Decides whether to send a probe together with the current request, and records when a new probe
     /// interval starts.
     ///
-    /// A probe is needed if the server has not answered yet, or if the lock manager needs an up-to-date
-    /// answer. Only one request per `PROBE_INTERVAL` sends the probe.
+    /// Only one request per `PROBE_INTERVAL` sends the probe.
     fn should_probe_now(&mut self) -> bool {
-        if !(self.needs_first_answer() || self.is_refreshed()) {
+        if self.answer.is_none() && !self.needs_first_answer() {
             return false;
         }
         let now = now();
@@ -119,11 +114,6 @@ impl Known {
             self.last_probe = Some(now);
         }
         is_due
-    }
-
-    /// Returns `true` if the server reports its details, and the lock manager needs them to be up to date.
-    fn is_refreshed(&self) -> bool {
-        self.node.needs_uptime.load(Relaxed) && self.answer.as_ref().is_some_and(|answer| !answer.is_hidden)
     }
 
     fn has_interval_passed(&self, now: Instant) -> bool {
@@ -147,12 +137,14 @@ impl Known {
                 return;
             }
         };
-        // A refused probe does not erase what the server has already reported on this connection.
-        if !new.is_hidden || self.answer.is_none() {
+        // A refused probe does not erase what the server has already reported on this connection. A missing
+        // permission does, because that report would never be refreshed.
+        if !new.is_hidden || new.info.is_denied || self.answer.as_ref().is_none_or(|old| old.is_hidden) {
             Arc::make_mut(&mut new.info).local_address = self.local_address;
             self.answer = Some(new);
         }
-        *self.unanswered() = Unanswered::default();
+        self.last_probe = self.last_probe.max(Some(sent));
+        *self.unanswered() = Unanswered { has_ever_answered: true, ..Unanswered::default() };
     }
 }
 
@@ -160,7 +152,7 @@ impl KnownServer {
     /// Returns an empty record for the link's next connection. Only the state that outlives a connection,
     /// such as the probe backoff, is carried over.
     pub(crate) fn for_next_connection(&self) -> Arc<Self> {
-        let known = Known { node: self.known().node.clone(), ..Known::default() };
+        let known = Known { unanswered: self.known().unanswered.clone(), ..Known::default() };
         Arc::new(Self { known: Mutex::new(known) })
     }
 
@@ -168,21 +160,18 @@ impl KnownServer {
         self.known().local_address = address;
     }
 
-    /// Returns the details that the server has reported, or `None` if it has not answered a probe or has
-    /// refused to report them.
+    /// Returns the details that the server has reported, or `None` if it has not answered a probe or
+    /// cannot report them.
     pub(crate) fn info(&self) -> Option<Arc<ServerInfo>> {
-        self.known().answer.as_ref().filter(|answer| !answer.is_hidden).map(|answer| answer.info.clone())
+        self.known()
+            .answer
+            .as_ref()
+            .filter(|it| !it.is_hidden || it.info.is_denied)
+            .map(|answer| answer.info.clone())
     }
 
-    /// Returns a lower bound on the server's uptime at `now`, and turns on repeated probing.
+    /// Returns a lower bound on the server's uptime at `now`. `LockBackend::uptime` describes the errors.
     pub(crate) fn uptime(&self, now: Instant) -> Result<Duration, BackendError> {
-        self.known().node.needs_uptime.store(true, Relaxed);
-        self.known_uptime(now)
-    }
-
-    /// Returns a lower bound on the server's uptime at `now`, without causing any probe.
-    /// `LockBackend::uptime` describes the kinds of error.
-    pub(crate) fn known_uptime(&self, now: Instant) -> Result<Duration, BackendError> {
         use BackendErrorKind::{Indeterminate, Rejected, Transient};
 
         let known = self.known();
@@ -190,7 +179,7 @@ impl KnownServer {
             let kind = if known.unanswered().count < MAX_UNANSWERED { Transient } else { Indeterminate };
             return Err(BackendError::new(kind, "the server's uptime is not known yet"));
         };
-        let (kind, why_not) = if answer.is_hidden {
+        let (kind, why_not) = if answer.info.is_denied {
             (Rejected, "; grant +info to the Redis user")
         } else if answer.forbids_info_in_scripts {
             (
@@ -210,7 +199,7 @@ impl KnownServer {
     /// and that answer is recent enough.
     pub(crate) fn needs_no_probe(&self, now: Instant) -> bool {
         let known = self.known();
-        known.answer.is_some() && !(known.is_refreshed() && known.has_interval_passed(now))
+        known.answer.is_some() && !known.has_interval_passed(now)
     }
 
     /// Returns `true` if the server has answered a probe, and the answer satisfies `predicate`.
@@ -247,9 +236,18 @@ impl KnownServer {
         }
     }
 
+    /// Returns the key for the next probe of a request for `keys`.
+    pub(crate) fn probe_key(&self, keys: &Resources) -> Resources {
+        let known = &mut *self.known();
+        if known.answer.as_ref().is_none_or(|answer| answer.info.id.is_none()) {
+            known.probe_key = keys.iter().next().map(Resources::from);
+        }
+        known.probe_key.clone().unwrap_or_else(|| keys.clone())
+    }
+
     /// Sends a probe through `send`, and returns what the server reports about itself.
     ///
-    /// The probe is a script that calls `INFO`. It carries the `keys` of the lock request, because proxies
+    /// The probe is a script that calls `INFO`. It carries the `keys` of a lock request, because proxies
     /// route commands by key. If the server forbids `INFO` in scripts, or the Redis user may not run scripts,
     /// a plain `INFO` follows. The result is `None` if the reply is not a string. A refused connection or
     /// refused credentials are reported as a transient error, because the probe never reached the server.
@@ -274,10 +272,12 @@ impl KnownServer {
             match send(Command::server_info(keys)).await.map_err(soften_connect_error) {
                 Ok(Reply::Text(text)) => {
                     let answer = ServerAnswer::parse(&text, sent_at, clock());
-                    if !answer.is_hidden || is_info_denied_to_user(&text) {
-                        return Ok(Some(answer));
+                    match refusal(&text) {
+                        Some(reason) if is_permission_error(&reason) => return Ok(Some(answer.denied())),
+                        // `INFO` may be forbidden only inside scripts.
+                        Some(reason) if classify(&reason).kind != BackendErrorKind::Rejected => true,
+                        _ => return Ok(Some(answer)),
                     }
-                    true
                 }
                 Ok(_) => return Ok(None),
                 // The Redis user may not run scripts, so continue with a plain `INFO`.
@@ -285,8 +285,13 @@ impl KnownServer {
                 Err(error) => return Err(error),
             };
         let sent_at = clock();
-        let Reply::Text(text) = send(Command::info()).await.map_err(soften_connect_error)? else {
-            return Ok(None);
+        let text = match send(Command::info()).await.map_err(soften_connect_error) {
+            Ok(Reply::Text(text)) => text,
+            Ok(_) => return Ok(None),
+            Err(error) if !forbids_info_in_scripts && is_permission_error(error.message()) => {
+                return Ok(Some(ServerAnswer::hidden(clock()).denied()));
+            }
+            Err(error) => return Err(error),
         };
         let answer = ServerAnswer::parse_plain(&text, sent_at, clock());
         Ok(Some(if forbids_info_in_scripts { answer.without_info_in_scripts() } else { answer }))
@@ -345,12 +350,9 @@ impl KnownServer {
     }
 }
 
-/// Returns `true` if the probe script's `reply` shows that the Redis user may not call `INFO` at all, so that
-/// trying a plain `INFO` is pointless. Returns `false` if `INFO` may be forbidden only inside scripts.
-fn is_info_denied_to_user(reply: &[u8]) -> bool {
-    let reply = String::from_utf8_lossy(reply);
-    let reason = reply.lines().next().and_then(|line| line.strip_prefix(INFO_REFUSED_PREFIX));
-    classify(reason.unwrap_or_default()).kind == BackendErrorKind::Rejected
+/// Returns the error with which the server refused `INFO`, if the probe script's `reply` reports one.
+fn refusal(reply: &[u8]) -> Option<String> {
+    Some(String::from_utf8_lossy(reply).lines().next()?.strip_prefix(INFO_REFUSED_PREFIX)?.to_owned())
 }
 
 /// Returns how long a probe may take if its request has `timeout` left.
@@ -367,15 +369,10 @@ pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// The minimum time between the probes that accompany requests on one connection. If the lock manager
-/// needs up-to-date details, the server's answer is refreshed at this interval.
+/// The minimum time between the probes that accompany requests on one connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of consecutive unanswered probes after which probing backs off exponentially.
+/// The number of consecutive unanswered probes after which the uptime no longer counts as pending.
 const MAX_UNANSWERED: u32 = 3;
-/// The first pause of that backoff.
-const FIRST_BACKOFF: Duration = Duration::from_millis(250);
-/// How often the pause doubles, which limits it to about four minutes.
-const MAX_DOUBLINGS: u32 = 10;
 
 #[cfg(test)]
 mod tests;

@@ -201,11 +201,11 @@ impl<C: ClientConnection> Link<C> {
         matches!(self.state().connection, ConnectionState::Open(_))
     }
 
-    /// Returns `true` if the link may probe its server for its identity and uptime.
+    /// Returns `true` if the link probes its server for more than the eviction policy.
     ///
-    /// A probe is useful only if the connection always leads to the same server. A Cluster connection leads
-    /// to many servers, and a caller-managed connection can reconnect without the link noticing.
-    pub(crate) fn probes_server(&self) -> bool {
+    /// An identity and an uptime are useful only if the connection always leads to the same server. A Cluster
+    /// connection leads to many servers, and a caller-managed connection can reconnect unnoticed.
+    pub(crate) fn identifies_server(&self) -> bool {
         self.leads_to == LeadsTo::Server && !self.is_caller_managed()
     }
 

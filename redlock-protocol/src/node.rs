@@ -304,21 +304,16 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         self.name.as_deref()
     }
 
-    /// Returns what the server has reported about itself. Only a node created by [`Node::server`] asks its
-    /// server for these details.
+    /// Returns what the server has reported about itself. The node asks again every 5 s while it is in use.
+    /// Unless it was created by [`Node::server`], it asks only for the eviction policy and the memory limit.
     fn server(&self) -> Option<Arc<ServerInfo>> {
         self.link().server(|server| server.info())
     }
 
-    /// Returns a lower bound on the server's uptime, and makes the node ask the server again every 5 s. This
-    /// requires a node created by [`Node::server`], a Redis user with `+info`, and a server that allows
-    /// `INFO` in scripts.
+    /// Returns a lower bound on the server's uptime. This requires a node created by [`Node::server`], a Redis
+    /// user with `+info`, and a server that allows `INFO` in scripts.
     fn uptime(&self) -> Result<Duration, BackendError> {
         self.probed_link()?.server(|server| server.uptime(now()))
-    }
-
-    fn known_uptime(&self) -> Result<Duration, BackendError> {
-        self.probed_link()?.server(|server| server.known_uptime(now()))
     }
 }
 

@@ -697,16 +697,16 @@ pub(crate) const NOTE_PREFIX: &str = "note ";
 /// * `no_notes:1` if the user may not write notes.
 ///
 /// The Lua function `may` checks a permission without running the command, because the server would count or
-/// log a denied command. Redis 6.2 cannot check permissions, so there `may` returns nil and none of the three
-/// lines appear. The function `add` appends the fields of one `INFO` section, because Redis 6.2 accepts only
-/// one section for each call.
+/// log a denied command. Its second result says whether the command exists. Redis 6.2 cannot check
+/// permissions, so there `may` returns nil and none of the three lines appear. The function `add` appends the
+/// fields of one `INFO` section, because Redis 6.2 accepts only one section for each call.
 pub(crate) static SERVER_INFO: Script = Script::new(
     "\
-local reply, refused = '', 'refused:NOPERM INFO'
+local reply, refused = '', 'refused:ERR unknown command INFO'
 local function may(...)
   if not redis.acl_check_cmd then return nil end
   local known, may = pcall(redis.acl_check_cmd, ...)
-  return known and may
+  return known and may, known
 end
 local function add(section, fields)
   local info = redis.pcall('INFO', section)
@@ -716,7 +716,9 @@ local function add(section, fields)
     reply = reply .. (string.match(info, '\\n' .. field .. ':[^\\r\\n]*') or '')
   end
 end
-if may('INFO', 'server') ~= false then
+local may_ask, has_info = may('INFO', 'server')
+if has_info and not may_ask then refused = 'refused:NOPERM INFO' end
+if may_ask ~= false then
   add('server', {'run_id', 'uptime_in_seconds', 'redis_version', 'valkey_version', 'server_time_usec'})
   add('replication', {'role', 'master_replid2'})
   add('memory', {'maxmemory', 'maxmemory_policy'})
@@ -729,6 +731,20 @@ if may('SET', KEYS[1], '', 'NX', 'GET', 'PX', 1) then reply = reply .. '\\nset:1
 if may('EVALSHA', '', 1, KEYS[1]) then reply = reply .. '\\nevalsha:1' end
 if may('SET', ARGV[1], '') == false then reply = reply .. '\\nno_notes:1' end
 return reply",
+);
+
+/// Probes a Cluster or a caller-managed connection for the settings that decide whether it evicts keys.
+///
+/// * KEYS: the lock keys of the request that the probe accompanies.
+/// * Reply: the memory section of `INFO`, or [`INFO_REFUSED_PREFIX`].
+///
+/// The script checks the user's permission first, because the server would log a denied command.
+pub(crate) static EVICTION_INFO: Script = Script::new(
+    "\
+local checked, may = pcall(redis.acl_check_cmd, 'INFO', 'memory')
+local info = (may or not checked) and redis.pcall('INFO', 'memory')
+if type(info) ~= 'string' then return 'refused:' end
+return info",
 );
 
 /// The start of the reply from [`SERVER_INFO`] if the server does not let the script call `INFO`.

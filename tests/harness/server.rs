@@ -85,6 +85,15 @@ impl Server {
         Self::start_all(vec![Self { loopback: "127.0.0.2", ..Self::prepare(options) }]).remove(0)
     }
 
+    /// Starts a server that does not know the command `INFO`.
+    pub fn start_without_info() -> Self {
+        let mut server = Self::prepare(&[]);
+        server.config = Some("rename-command INFO \"\"\n".to_owned());
+        server.spawn();
+        wait_until("the server has started", || server.try_command::<()>(&["PING"]).is_ok());
+        server
+    }
+
     /// Starts a server in a network namespace.
     pub fn start_in(namespace: &Arc<Namespace>) -> Self {
         let mut server = Self::prepare(&["--protected-mode", "no"]);

@@ -108,6 +108,7 @@ mod servers {
     mod fred_sentinel;
     mod handover;
     mod idle_failover;
+    pub(crate) mod info_permission;
     mod inspecting;
     mod kept_restarts;
     mod leader;

@@ -100,11 +100,6 @@ macro_rules! pass_on_requests {
             let $this = self;
             $to.uptime()
         }
-
-        fn known_uptime(&self) -> ::std::result::Result<::std::time::Duration, $crate::BackendError> {
-            let $this = self;
-            $to.known_uptime()
-        }
     };
     // These are the signatures that `async_trait` generates. Without a hook, no future is boxed twice.
     (|$this:ident| $to:expr; $($method:ident: $Request:ident => $Reply:ty $(, $hook:ident)?;)*) => {$(

@@ -53,8 +53,8 @@ pub trait NodeControl: fmt::Debug + Send + Sync {
     ///
     /// Do not use Redis's total command count, because it includes the commands that scripts run. If the
     /// backend sends each request as one `EVAL`, you can return the number of calls that `INFO commandstats`
-    /// lists under `cmdstat_eval`. That number is too high if the backend also sends an `EVAL` to ask the
-    /// server about its identity and settings.
+    /// lists under `cmdstat_eval`. The suite tolerates an occasional further `EVAL`, with which a backend
+    /// asks the server about its identity and settings.
     async fn commands(&self) -> Option<u64> {
         None
     }

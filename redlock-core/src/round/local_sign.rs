@@ -1,7 +1,7 @@
 //! Lets the clients on one machine tell one another that a local server has restarted.
 //!
-//! A lock manager posts a *sign* for each local node, which names the first server that it met there. A new
-//! client that finds a sign with the same address and another ID knows that the server has been replaced.
+//! A lock manager posts a *sign* for each local node. The sign contains the ID of that node's first server. A
+//! new client that finds a sign with the same address and another ID knows that the server has been replaced.
 //!
 //! On Linux, a sign is an abstract Unix socket named `redlock/ADDRESS/ID/RANDOM`, to which nothing is sent.
 //! Such names have the same scope as the loopback interface, leave no files, and vanish with their process.

@@ -19,7 +19,7 @@ pub struct Voter(Mutex<State>);
 #[derive(Debug)]
 struct State {
     history: ServerHistory,
-    /// Tells the other clients on this machine which server this node had first, if that server is local.
+    /// Tells the other clients on this machine the ID of the node's first server, if that server is local.
     sign: Option<Sign>,
     is_withdrawn: bool,
 }
@@ -46,9 +46,10 @@ impl Voter {
         if let Some(known) = server.and_then(|server| self.state().history.recognize(server, sent)) {
             return Some(known);
         }
-        let (uptime, now) = (backend.known_uptime().map_err(|error| error.kind()), now());
+        let (uptime, now) = (backend.uptime().map_err(|error| error.kind()), now());
         let mut state = self.state();
-        // A server that never answers a probe may vote, unless the node has answered probes before.
+        // A server that keeps ignoring probes may vote. The exception is a node that has identified a server
+        // before, because the silent server could be its replacement.
         let is_overdue = server.is_none() && state.history.has_identified_a_server();
         if uptime == Err(BackendErrorKind::Transient)
             || is_overdue && uptime != Err(BackendErrorKind::Rejected)

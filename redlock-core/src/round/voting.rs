@@ -75,7 +75,7 @@ impl Sent {
             }
             // The server is unknown on another runtime, so do not blame it if the request moved.
             if self.has_moved() && (admission.is_strict() || admission.has_default_guard()) {
-                let has_uptime = node.backend.known_uptime().err().is_none_or(|it| it.kind() != Rejected);
+                let has_uptime = node.backend.uptime().err().is_none_or(|it| it.kind() != Rejected);
                 return if has_uptime && admitted.is_ok() { Err(moved()) } else { admitted };
             }
             node.telemetry.admission_checked(node.position, self.at, admitted.as_ref().err());

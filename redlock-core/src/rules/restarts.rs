@@ -4,8 +4,9 @@
 //! if that is shorter. The rule needs no evidence of a restart, because a crash can leave none.
 //! [`Facts::cause_of_wait`] has the exceptions.
 //!
-//! The wait prevents two holders, because their majorities would share a server. That server had the first
-//! holder's key less than one TTL ago, and lacks it now. It has therefore restarted within that TTL.
+//! Suppose that two clients hold a lock with the same TTL of at most a minute. Their majorities share a
+//! server, which had the first holder's key less than one TTL ago, and then granted the lock again. That
+//! server has therefore restarted within the TTL, so the second grant cannot have been a vote.
 //!
 //! The rule does not apply to extensions and transfers. An empty server refuses them anyway, and ignoring
 //! a server that does have the keys would lose intact locks.
@@ -161,8 +162,8 @@ impl ServerHistory {
         uptime: Option<Duration>,
         now: Instant,
     ) -> Lifetime {
-        // A replacement without an uptime may have started just now. Assuming that of a first server would
-        // make every new process wait.
+        // If the uptime is unknown, treat a replacement as just started. Treating a first server that way
+        // would make every new process wait.
         let uptime = uptime.or(self.last_reply.map(|_| Duration::ZERO));
         let own = self.gap(server, location, self.last_reply, uptime.and_then(|it| now.checked_sub(it)));
         // An append-only file cannot bring back the locks that the previous process had already forgotten.
@@ -208,8 +209,8 @@ impl Lifetime {
         Arc::new(Self { server: Arc::default(), number: None, gap })
     }
 
-    /// Returns whether starting the server with `--appendonly yes` would end its wait, and is harmless. That
-    /// flag erases the data of a server that has only a snapshot.
+    /// Returns whether starting the server with `--appendonly yes` would have avoided its wait, and is
+    /// harmless. That flag erases the data of a server that has only a snapshot.
     pub(crate) fn needs_append_only_file(&self) -> bool {
         self.gap.is_some_and(|gap| gap.is_avoidable)
             && self.server.is_persistent == Some(false)

@@ -3,7 +3,11 @@
 //! Most tests use `FakeLink`, which simulates reconnections and lets the test choose the result of each
 //! probe.
 
-use std::{future::ready, pin::pin, sync::atomic::AtomicU32};
+use std::{
+    future::ready,
+    pin::pin,
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+};
 
 use futures_util::{FutureExt as _, future::join_all};
 use tokio::task::yield_now;
@@ -56,8 +60,7 @@ impl FakeLink {
         self.server().info()?.id.clone()
     }
 
-    /// Returns the server's uptime in whole seconds, or the kind of the error. Like the restart guard,
-    /// calling this method turns on repeated probing.
+    /// Returns the server's uptime in whole seconds, or the kind of the error.
     fn uptime(&self) -> Result<u64, BackendErrorKind> {
         let uptime = self.server().uptime(now());
         uptime.map(|uptime| uptime.as_secs()).map_err(|error| error.kind())
@@ -86,7 +89,7 @@ impl FakeLink {
 }
 
 #[tokio::test]
-async fn server_details_are_queried_once_per_connection() {
+async fn server_details_are_queried_for_each_new_connection() {
     let link = FakeLink::new();
     assert_eq!(link.id(), None);
     assert_eq!(link.request(Ok(1)).await, (true, 1));
@@ -159,7 +162,7 @@ async fn uptime_is_pending_until_three_probes_in_a_row_have_gone_unanswered() {
             assert_eq!([link.uptime(), link.uptime()], [Err(error); 2], "{kind}");
         }
         link.answer_with(Ok(Some(ID)));
-        link.server().known().unanswered().at = now().checked_sub(FIRST_BACKOFF);
+        link.server().known().unanswered().at = now().checked_sub(PROBE_INTERVAL);
         assert_eq!((link.request(Ok(1)).await, link.uptime()), ((true, 4), Ok(10)), "{kind}");
         link.reconnect();
         assert_eq!(link.uptime(), Err(Transient), "an answer resets the count");
@@ -167,19 +170,31 @@ async fn uptime_is_pending_until_three_probes_in_a_row_have_gone_unanswered() {
 }
 
 #[test]
-fn unanswered_probes_back_off_exponentially_and_concurrent_probes_count_once() {
+fn unanswered_probes_back_off_and_concurrent_probes_count_once() {
     let (start, mut unanswered) = (now(), Unanswered::default());
     let at = |millis| start + Duration::from_millis(millis);
     (1..100).for_each(|end| unanswered.record(start, at(end)));
     assert_eq!(unanswered.count, 1);
     let mut probes = Vec::new();
-    for millis in (100..5_000).step_by(50) {
+    for millis in (100..12_000).step_by(50) {
         if unanswered.allows_probe(at(millis)) {
             unanswered.record(at(millis), at(millis));
             probes.push(millis);
         }
     }
-    assert_eq!(probes, [100, 150, 400, 900, 1_900, 3_900]);
+    assert_eq!(probes, [100, 150, 5_150, 10_150]);
+}
+
+/// Such a node has no vote without an answer, so a pause would prolong an outage.
+#[tokio::test]
+async fn server_that_has_answered_before_is_probed_without_a_pause() {
+    let link = FakeLink::new();
+    assert_eq!(link.request(Ok(1)).await, (true, 1));
+    link.reconnect();
+    link.answer_with(Err(BackendErrorKind::Indeterminate));
+    for request in 2..20 {
+        assert_eq!(link.request(Ok(1)).await, (true, request));
+    }
 }
 
 #[tokio::test]
@@ -303,11 +318,47 @@ async fn info_command_is_sent_directly_if_the_script_that_calls_it_is_refused() 
     assert_eq!(run_probe(denied_in_scripts, Err(Rejected), false).await, (Err(Transient), 2));
 }
 
+#[tokio::test]
+async fn only_a_permission_error_marks_the_server_as_denied() {
+    let is_denied = async |script: &str, plain: &str| {
+        let send = |command: Command<'_>| {
+            let reply = if command.name() == "INFO" { plain } else { script };
+            let is_error = !reply.starts_with(INFO_REFUSED_PREFIX);
+            ready(if is_error { Err(classify(reply).into()) } else { Ok(Reply::Text(reply.into())) })
+        };
+        let (server, keys) = (KnownServer::default(), "a".into());
+        let answer = server.probe(&keys, now, || true, send).await;
+        server.known().record_probe(now(), answer);
+        server.info().is_some_and(|info| info.is_denied)
+    };
+    let (no_permission, unknown) = ("NOPERM this user has no permissions", "ERR unknown command 'INFO'");
+    for (script, plain, expected) in [
+        ("refused:NOPERM INFO\nset:1", unknown, true),
+        ("refused:@user_script: 9: The user executing the script can't run this command", unknown, true),
+        (no_permission, no_permission, true),
+        (no_permission, unknown, false),
+        ("refused:ERR unknown command INFO", no_permission, false),
+        ("refused:ERR This Redis command is not allowed from script", no_permission, false),
+    ] {
+        assert_eq!(is_denied(script, plain).await, expected, "{script}, {plain}");
+    }
+}
+
+#[test]
+fn identified_server_is_always_probed_with_the_same_key() {
+    let server = KnownServer::default();
+    assert_eq!(server.probe_key(&["forbidden", "b"].into()), "forbidden".into());
+    assert_eq!(server.probe_key(&"first".into()), "first".into());
+    server.known().record_probe(now(), Ok(Some(answer_with_id(ID))));
+    assert_eq!(server.probe_key(&"other shard".into()), "first".into());
+}
+
 #[test]
 fn error_for_an_unknown_uptime_advises_a_permission_only_if_it_is_missing() {
     let reports = |text: &str| ServerAnswer::parse(text.as_bytes(), now(), now());
     for (answer, reason) in [
-        (ServerAnswer::hidden(now()), "; grant +info"),
+        (ServerAnswer::hidden(now()).denied(), "; grant +info"),
+        (ServerAnswer::hidden(now()), ", because INFO does not report it"),
         (reports("role:master"), ", because INFO does not report it"),
         (
             reports("uptime_in_seconds:11").without_info_in_scripts(),
@@ -326,19 +377,17 @@ fn error_for_an_unknown_uptime_advises_a_permission_only_if_it_is_missing() {
 }
 
 #[tokio::test]
-async fn server_is_probed_every_5_s_only_once_its_details_must_be_kept_up_to_date() {
+async fn server_is_probed_every_5_s() {
     let link = FakeLink::new();
     assert_eq!(link.request(Ok(1)).await, (true, 1));
     let needs_probe = |after| !link.server().needs_no_probe(now() + after);
-    assert!(link.server().known_uptime(now()).is_ok() && !needs_probe(PROBE_INTERVAL));
-    assert_eq!(link.uptime(), Ok(10));
     assert!(needs_probe(PROBE_INTERVAL));
     let asked = link.server().known().last_probe.unwrap();
     assert!(link.server().needs_no_probe(asked + PROBE_INTERVAL / 2));
 }
 
 #[tokio::test]
-async fn server_that_hides_its_uptime_is_not_asked_for_it_again() {
+async fn server_that_hides_its_uptime_is_not_asked_again_at_once() {
     let link = FakeLink::new();
     link.answer_with(Ok(None));
     assert!(link.request(Ok(1)).await.0);

@@ -9,7 +9,7 @@ use rustix::process::Signal;
 
 use crate::{
     cli::process::{CommandLine, Ended, soon},
-    servers::eviction::EVICTS,
+    servers::{eviction::EVICTS, info_permission::server_without_info},
 };
 
 /// Runs a job that does not wait, and then `status`, both with these options. Returns both results.
@@ -33,6 +33,21 @@ fn evicting_server_is_rejected_unless_eviction_is_allowed() {
         );
     }
     assert_eq!(codes(&servers, "--allow-eviction "), [0, 0]);
+}
+
+#[test]
+fn user_without_info_is_rejected_unless_unknown_uptimes_vote() {
+    let (_server, url) = server_without_info();
+    let [run, status] = run_and_status(&[], &format!("--node {url} "));
+    for (code, text) in [(run.code, &run.full_err), (status.code, &status.out)] {
+        assert!(
+            code == 78 && text.contains("add +info") && text.contains("--unknown-uptime-votes"),
+            "{text}"
+        );
+    }
+    for options in ["--unknown-uptime-votes", "--unknown-uptime-votes --max-ttl 1m"] {
+        assert_eq!(codes(&[], &format!("--node {url} {options} ")), [0, 0], "{options}");
+    }
 }
 
 #[test]

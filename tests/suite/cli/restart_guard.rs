@@ -96,25 +96,6 @@ fn holder_names_the_guard_in_replies_but_raises_no_alarm_while_its_votes_are_ren
     assert!(loss.lines().next().unwrap().contains(GUARD), "{ended:?}");
 }
 
-/// Asking a backend for the uptime makes it send `INFO` every 5 s, which the default guard does not need.
-#[test]
-fn run_without_max_ttl_does_not_keep_asking_for_the_uptime() {
-    let server = server_with_a_holder();
-    let line = "run --verbose --ttl 1m --retry-delay 200ms x -- true";
-    let process = CommandLine::new(slice::from_ref(&server), line).start();
-    assert!(soon(|| process.err().contains("acquire: refused")), "{}", process.err());
-    server.command::<()>(&["CONFIG", "RESETSTAT"]);
-
-    // Follow the attempts for longer than the interval between two probes.
-    let (start, mut monitor) = (Instant::now(), server.monitor());
-    while start.elapsed() < Duration::from_secs(7) {
-        monitor.until(r#""x""#);
-    }
-
-    assert_eq!(server.calls("info"), 0, "{}", process.err());
-    assert!(!process.err().contains(GUARD), "{}", process.err());
-}
-
 /// Starts a server on which another client holds the lock `x`.
 fn server_with_a_holder() -> Server {
     let server = Server::start();

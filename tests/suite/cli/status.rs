@@ -242,7 +242,7 @@ fn json_report_describes_nodes_and_resources() {
 }
 
 #[test]
-fn forbidden_info_command_is_only_a_warning_unless_the_uptime_is_needed() {
+fn forbidden_info_command_is_only_a_warning_if_unknown_uptimes_vote() {
     let servers = Server::start_some(3);
     let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~*", "+eval", "+get", "+pttl"];
     servers.iter().for_each(|server| server.command::<()>(&user));
@@ -253,12 +253,12 @@ fn forbidden_info_command_is_only_a_warning_unless_the_uptime_is_needed() {
             .variable("REDLOCK_NODES", &urls.join(" "))
             .finish()
     };
-    let ended = status("x");
+    let ended = status("--unknown-uptime-votes x");
     let warning = "warning: cannot determine the server's role; grant +info to the Redis user";
     assert_eq!((ended.code, ended.out.matches(warning).count()), (0, 3), "{ended:?}");
     let ended = status("--max-ttl 1m");
     assert_eq!(ended.code, 78, "{ended:?}");
-    assert!(ended.out.contains("no vote: rejected: cannot determine the server's uptime"), "{ended:?}");
+    assert!(ended.out.contains("no vote: rejected: the Redis user may not call INFO"), "{ended:?}");
 }
 
 #[test]

@@ -21,7 +21,7 @@ use rstest::rstest;
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
 /// The commands that `docs/servers.md` tells operators to grant.
-const COMMANDS: [&str; 6] = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
+const COMMANDS: [&str; 7] = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+info"];
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
 /// Creates or resets the user `locker`, with access to the keys `locks:*` and the given further ACL rules.
@@ -141,10 +141,8 @@ async fn normal_use_causes_no_server_errors_or_acl_log_entries(
     #[values(false, true)] restricted_user: bool,
 ) {
     let servers = Server::start_some(3);
-    // fred sends `INFO` and `CLIENT ID` on every connection. On Redis 6.2, the library also needs `INFO`,
-    // because a script cannot check the user's permissions there before it calls the command.
-    let needs_info = adapter == Adapter::Fred || !servers[0].scripts_can_check_acl();
-    let more: &[&str] = if needs_info { &["+info", "+client|id"] } else { &[] };
+    // fred sends `CLIENT ID` on every connection.
+    let more: &[&str] = if adapter == Adapter::Fred { &["+client|id"] } else { &[] };
     servers.iter().for_each(|server| allow(server, &[&COMMANDS, more].concat()));
     // Connect before resetting the statistics. redis-rs sends `CLIENT SETINFO` on each new connection, and
     // Redis 7.0 counts that unknown command as an error.

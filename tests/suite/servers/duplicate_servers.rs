@@ -28,7 +28,7 @@ fn urls(server: &Server, credentials: &str, third: &str) -> [String; 3] {
 
 /// Returns a lock manager without the restart guard, so that only a duplicate loses its vote.
 fn manager(adapter: Adapter, urls: [String; 3]) -> Redlock {
-    adapter.manager_of(urls).node_timeout(SOON).trust_restarted_servers().build().unwrap()
+    adapter.manager_of(urls).node_timeout(SOON).trust_restarted_servers().allow_eviction().build().unwrap()
 }
 
 /// Asserts that an attempt failed because one of the two nodes for `server` was rejected as a duplicate.

@@ -1,10 +1,16 @@
 //! Tests that a server which evicts keys cannot vote on new locks, unless eviction is allowed.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use redlock_redis_rs::Error;
+use fred::prelude::{Builder, ClientLike as _, Config};
+use redlock_fred::FredBackend;
+use redlock_redis_rs::{Error, LockBackend, RedisBackend, Redlock, TokioRuntime};
 use redlock_tests::harness::{
     adapter::Adapter,
+    cluster::Cluster,
     server::{Server, eventually},
 };
 
@@ -68,14 +74,68 @@ async fn allowed_eviction_lets_the_server_vote_and_held_locks_need_no_permission
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn locking_continues_if_a_minority_evicts_or_the_policy_is_hidden() {
+async fn locking_continues_if_a_minority_evicts() {
     let servers = [Server::start_with(&EVICTS), Server::start(), Server::start()];
-    servers[0].command::<()>(&["ACL", "SETUSER", "locker", "on", ">secret", "~*", "+@all", "-info"]);
     for adapter in ADAPTERS {
-        let without_info = adapter.manager_of([format!("redis://locker:secret@{}", servers[0].address())]);
-        for (name, builder) in [("minority", adapter.manager(&servers)), ("hidden", without_info)] {
-            let redlock = builder.node_timeout(SOON).build().unwrap();
-            redlock.lock(name, TTL).await.unwrap().unlock().await.unwrap();
-        }
+        let redlock = adapter.manager(&servers).node_timeout(SOON).build().unwrap();
+        redlock.lock("x", TTL).await.unwrap().unlock().await.unwrap();
     }
+}
+
+/// Returns a lock manager for each kind of connection to `server`, and to `cluster`.
+async fn all_kinds(server: &Server, cluster: &Cluster) -> Vec<Redlock> {
+    let client = Builder::from_config(Config::from_url(&server.url()).unwrap()).build().unwrap();
+    client.init().await.unwrap();
+    let member = &cluster.servers[0];
+    let nodes: [Arc<dyn LockBackend>; 6] = [
+        Adapter::RedisRs.open(&server.url()),
+        Adapter::Fred.open(&server.url()),
+        Arc::new(RedisBackend::new(server.client().get_connection_manager().await.unwrap())),
+        Arc::new(FredBackend::over(client)),
+        Arc::new(RedisBackend::open_cluster([member.url()]).unwrap()),
+        Adapter::Fred.open(&format!("redis-cluster://{}", member.address())),
+    ];
+    let manager = |node| Redlock::builder(TokioRuntime::current()).node(node).node_timeout(SOON).build();
+    nodes.into_iter().map(|node| manager(node).unwrap()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_attempt_after_a_pause_notices_eviction_on_every_kind_of_connection() {
+    let (server, cluster) = (Server::start(), Cluster::start_stable(1));
+    let (servers, connected) =
+        (|| cluster.servers.iter().chain([&server]), all_kinds(&server, &cluster).await);
+    for redlock in &connected {
+        redlock.lock("x", TTL).await.unwrap().unlock().await.unwrap();
+    }
+    for server in servers() {
+        server.command::<()>(&["CONFIG", "SET", "maxmemory", "100mb"]);
+        server.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]);
+    }
+    let scripts = || servers().map(|server| server.calls("eval") + server.calls("evalsha")).sum::<u64>();
+    let before_the_pause = scripts();
+    // Nothing happens during a pause, so there is no event to wait for.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert_eq!(scripts(), before_the_pause, "an idle lock manager must send nothing");
+    for (kind, redlock) in connected.iter().chain(&all_kinds(&server, &cluster).await).enumerate() {
+        let error = redlock.try_lock(kind.to_string(), TTL).await.unwrap_err();
+        assert!(
+            matches!(error, Error::Rejected(_)) && error.to_string().contains("evict"),
+            "{kind}: {error}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_probe_changes_nothing_on_a_cluster_or_a_callers_connection() {
+    let (server, cluster) = (Server::start_with(&EVICTS), Cluster::start_stable(1));
+    let managers = all_kinds(&server, &cluster).await;
+    for server in cluster.servers.iter().chain([&server]) {
+        server.command::<()>(&["ACL", "SETUSER", "default", "-info"]);
+    }
+    let connection_id = || server.command::<u64>(&["CLIENT", "ID"]);
+    let before = connection_id();
+    for redlock in &managers[2..] {
+        redlock.try_lock("x", TTL).await.unwrap().unlock().await.unwrap();
+    }
+    assert_eq!(connection_id(), before + 1, "no caller's connection may have been replaced");
 }

@@ -208,7 +208,7 @@ async fn note_from_a_server_is_escaped_and_truncated() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn locks_work_without_permission_for_note_keys() {
     let servers = Server::start_some(3);
-    let commands = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl"];
+    let commands = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+info"];
     let allow = |patterns: &[&str]| {
         let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret"];
         servers.iter().for_each(|server| server.command::<()>(&[&user, patterns, &commands].concat()));

@@ -165,8 +165,7 @@ async fn server_with_unknown_uptime_votes_only_if_explicitly_allowed() {
         let builder = || adapter.manager_of(urls()).max_ttl(MAX_TTL).node_timeout(SOON);
         let error = builder().build().unwrap().lock("a", MAX_TTL).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{error}");
-        let text = "rejected: cannot determine the server's uptime; grant +info to the Redis user; \
-                    in a Rust program, `unknown_uptime_votes()` lets the server vote anyway";
+        let text = "add +info to its ACL rules, or accept that risk with `unknown_uptime_votes()`";
         assert!(error.to_string().contains(text), "{error}");
         assert!(
             eventually(SOON, || everywhere(&servers, "a", None)).await,

@@ -93,33 +93,6 @@ async fn primary_restarted_from_a_snapshot_is_not_reported_as_promoted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn optional_safety_check_notices_a_changed_server_configuration_within_seconds() {
-    let server = Server::start_durable();
-    let (plain, guarded) = (
-        ADAPTERS.map(|adapter| adapter.manager([&server])),
-        ADAPTERS.map(|adapter| adapter.manager([&server]).safe_servers_only()),
-    );
-    let [plain, guarded] = [plain, guarded].map(|managers| managers.map(|manager| manager.build().unwrap()));
-    for redlock in plain.iter().chain(&guarded) {
-        redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
-    }
-    server.command::<()>(&["CONFIG", "SET", "maxmemory", "100mb"]);
-    server.command::<()>(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]);
-    // A client that checks its servers repeats the probe once the previous result is 5 s old.
-    tokio::time::sleep(Duration::from_millis(5_100)).await;
-    let asked = server.calls("info");
-    for redlock in &plain {
-        redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap();
-    }
-    // The one expected `INFO` call comes from the test itself, which reads the statistics.
-    assert_eq!(server.calls("info") - asked, 1, "a manager without safety checks must not probe again");
-    for redlock in &guarded {
-        let refused = redlock.lock("a", TTL).await.unwrap_err().to_string();
-        assert!(refused.contains("allkeys-lru"), "{refused}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_and_promoted_replicas_are_reported_as_risks() {
     let primary = Server::start_with(&["--repl-diskless-sync-delay", "0"]);
     let port = primary.port().to_string();

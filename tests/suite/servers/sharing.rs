@@ -17,7 +17,7 @@ const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 /// The ACL permissions that `docs/servers.md` lists for shared locks.
-const PERMISSIONS: &str = "+eval +get +set +del +pexpire +pttl +@sortedset -sort ~locks:* ~{locks:*";
+const PERMISSIONS: &str = "+eval +get +set +del +pexpire +pttl +info +@sortedset -sort ~locks:* ~{locks:*";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn semaphore_limit_holds_when_clients_reach_different_servers() {
@@ -72,7 +72,8 @@ async fn readers_need_exactly_the_documented_permissions() {
         let reading = readers.from_parts(&reading.into_parts()).await.unwrap();
 
         let writers =
-            manager_with_permissions(adapter, &servers, "+eval +get +set +del +pexpire +pttl ~locks:*").await;
+            manager_with_permissions(adapter, &servers, "+eval +get +set +del +pexpire +pttl +info ~locks:*")
+                .await;
         let waiting = tokio::spawn(writers.lock("locks:index", TTL).retry_forever().into_future());
         tokio::time::sleep(SOON / 20).await;
         let readers = manager_with_permissions(adapter, &servers, PERMISSIONS).await;

@@ -296,7 +296,7 @@ async fn waiter_polls_if_it_lacks_permission_for_the_client_tracking_command(
     #[values(RedisRs, Fred)] adapter: Adapter,
 ) {
     let servers = Server::start_some(3);
-    let rights = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+ping"];
+    let rights = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+ping", "+info"];
     for server in &servers {
         let user = ["ACL", "SETUSER", "locker", "reset", "on", ">secret", "~a"];
         server.command::<()>(&[&user[..], &rights].concat());
