@@ -15,7 +15,7 @@ use std::{
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, KeyState, LockBackend, NodeOutcome, NodeReply, RedisBackend, Redlock,
     RedlockBuilder, Token, TokioRuntime,
-    admission::{Admission, Voter},
+    admission::{Admission, Voter, group_replies},
     async_trait,
     node::{
         Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Inspect, Raise,
@@ -110,9 +110,8 @@ impl NodeMonitor {
 
     /// Returns one line that lists the last reply from every node.
     pub(crate) fn summary(&self) -> String {
-        let describe =
-            |node: &NodeHealth| format!("{}: {}", node.name, node.last_reply.as_deref().unwrap_or(NO_ANSWER));
-        self.state().nodes.iter().map(describe).collect::<Vec<_>>().join("; ")
+        let reply = |node: &NodeHealth| node.last_reply.as_deref().unwrap_or(NO_ANSWER).to_owned();
+        group_replies(self.state().nodes.iter().map(|node| (node.name.clone(), reply(node))))
     }
 
     /// Returns how many times a node has replied to a release that it removed the keys.
@@ -191,7 +190,7 @@ impl NodeMonitor {
         let error = if let NodeOutcome::Failed(error) = answer { Some(error.kind()) } else { None };
         state.removals += usize::from(matches!(answer, NodeOutcome::Removed));
         let node = &mut state.nodes[position];
-        let mut reply = answer.to_string();
+        let mut reply = answer.describe(operation != Operation::Acquire);
         // The reason for a wait contains a countdown, which must not make `--verbose` repeat the reply.
         let gist = (reply.clone(), error.is_none() && node.is_guarded(now));
         if let (true, Some(reason)) = (gist.1, &node.guard_reason) {

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_redis_rs::BackendErrorKind;
+use redlock_redis_rs::{BackendErrorKind, admission::group_replies};
 
 /// Whether a quorum of the nodes can vote, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,10 +159,9 @@ pub(crate) fn failing_minority(
     nodes: &[NodeHealth],
     fault: impl Fn(&NodeHealth) -> Option<String>,
 ) -> Option<String> {
-    let faults: Vec<String> =
-        nodes.iter().filter_map(|node| Some(format!("{}: {}", node.name, fault(node)?))).collect();
+    let faults = group_replies(nodes.iter().filter_map(|node| Some((node.name.clone(), fault(node)?))));
     let working = nodes.iter().filter(|node| node.failures == 0 && fault(node).is_none()).count();
-    (!faults.is_empty() && working > nodes.len() / 2).then(|| faults.join("; "))
+    (!faults.is_empty() && working > nodes.len() / 2).then_some(faults)
 }
 
 /// The number of consecutive failures after which a node counts as failing. A single failure may only mean

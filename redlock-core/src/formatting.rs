@@ -198,7 +198,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn public_types_print_one_short_line_without_the_lock_token() {
         let down = "no usable reply: connection refused";
-        let no_quorum = format!("(1 attempt; a: {down}; node 1: {down}; node 2: {down})");
+        let no_quorum = format!("(1 attempt; a, node 1, node 2: {down})");
         let lock = r#"Lock { resources: ["a"], token: Token(01234567…), remaining: 9.898s, .. }"#;
         let waiters = "waiters: Waiters { resources: 0, waiting: 0 }";
         let expected = [
@@ -209,8 +209,8 @@ mod tests {
             &format!("Lease({lock})"),
             r#"InvalidRequest(the resource "a" is named more than once)"#,
             r#"invalid request: the resource "a" is named more than once"#,
-            r#"Contended("a" (1 attempt; a: refused; node 1: refused; node 2: refused))"#,
-            r#""a" is held by another call of this `Redlock` (token 01234567...) (1 attempt; a: refused; node 1: refused; node 2: refused)"#,
+            r#"Contended("a" (1 attempt; a, node 1, node 2: held))"#,
+            r#""a" is held by another call of this `Redlock` (token 01234567...) (1 attempt; a, node 1, node 2: held)"#,
             &format!(r#"NoQuorum("b" {no_quorum})"#),
             &format!(r#"could not get a quorum of servers for "b" {no_quorum}"#),
             r#"LockParts { resources: ["a"], token: Token(01234567…), ttl: 10s, remaining: 9.898s, .. }"#,

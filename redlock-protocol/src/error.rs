@@ -71,6 +71,8 @@ pub(crate) fn of_request(error: ServerError, is_single_server: bool) -> BackendE
     let code = error.message.split(' ').next().unwrap_or_default();
     if WRONG_SERVER.contains(&code) || code == "MOVED" && !is_single_server {
         BackendError::from(error).unsent().rerouted()
+    } else if code == "OOM" {
+        BackendError::new(error.kind, format!("{} ({FULL_HINT})", error.message))
     } else if is_single_server || code == "CROSSSLOT" {
         of_single_server(error.into())
     } else {
@@ -240,6 +242,8 @@ fn strip_script_suffix(line: &str) -> &str {
 
 /// The number of characters after which a server's error message is truncated.
 const MAX_MESSAGE_CHARS: usize = 256;
+/// The advice that is added to an `OOM` error.
+const FULL_HINT: &str = "the server is full; delete data or raise maxmemory, but do not turn on eviction";
 /// The advice that is added to a `CROSSSLOT` error.
 const HASH_TAG_HINT: &str =
     "give all names in a lock the same hash tag, as in {deploy}:shop and {deploy}:database";

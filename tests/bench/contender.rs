@@ -12,7 +12,7 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinSet;
 
 use super::{Plan, TTL, baseline::Floor, table::percentile};
-use crate::harness::adapter::Adapter;
+use crate::harness::{adapter::Adapter, confirmed};
 
 /// An implementation of locking whose performance is measured.
 #[derive(Clone)]
@@ -41,7 +41,7 @@ impl Contender {
     pub(crate) async fn cycle(&self, resource: &str) -> bool {
         match self {
             Self::Ours(redlock, make_request) => match make_request(redlock, resource).await {
-                Ok(lock) => lock.unlock().await.is_ok(),
+                Ok(lock) => confirmed(lock.unlock().await).is_ok(),
                 Err(_) => false,
             },
             Self::Floor(floor) => floor.cycle(resource).await,

@@ -21,6 +21,7 @@ use tokio::runtime::{Builder, Handle};
 pub use self::growth::{Growth, Trend, growths};
 use crate::{
     harness::adapter::Adapter,
+    harness::confirmed,
     stress::chaos::{Fault, Fleet, inject},
 };
 
@@ -165,7 +166,7 @@ async fn lock_and_unlock(redlock: Redlock, mut rng: ChaCha8Rng, plan: Plan, coun
                     }
                     _ => Ok(()),
                 };
-                let unlocked = lock.unlock().await;
+                let unlocked = confirmed(lock.unlock().await);
                 if outcome.is_err() || unlocked.is_err() {
                     counts.failures.fetch_add(1, Ordering::Relaxed);
                 }

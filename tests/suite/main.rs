@@ -132,6 +132,7 @@ mod servers {
     mod spreading;
     mod stopped;
     mod tls;
+    mod unlocking;
     mod urls;
     mod watching;
 }

@@ -43,12 +43,24 @@ pub(crate) struct Standing {
     pub(crate) lifetime: Option<Arc<Lifetime>>,
     /// Why the node may not vote, if it has granted or refused a new lock.
     pub(crate) no_vote: Option<BackendError>,
+    /// Whether the request needed the client's own keys, as an extension or a transfer does.
+    pub(crate) needed_own_keys: bool,
 }
 
 impl NodeReply {
     /// Creates a reply without a name or any details.
     pub(crate) fn new(node: usize, outcome: NodeOutcome) -> Self {
         Self { node, name: None, outcome, fence: None, holder: None, standing: Standing::default() }
+    }
+
+    /// Returns the name by which messages refer to the node.
+    pub(crate) fn label(&self) -> String {
+        self.name.as_ref().map_or_else(|| format!("node {}", self.node), |name| Excerpt(name).to_string())
+    }
+
+    /// Describes the outcome in a message.
+    pub(crate) fn text(&self) -> String {
+        self.outcome.describe(self.standing.needed_own_keys)
     }
 
     /// Returns the vote that this reply counts as, or `None` if the node has neither replied nor failed yet.
@@ -75,10 +87,7 @@ impl fmt::Debug for NodeReply {
 
 impl fmt::Display for NodeReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.name {
-            None => write!(f, "node {}: {}", self.node, self.outcome),
-            Some(name) => write!(f, "{}: {}", Excerpt(name), self.outcome),
-        }
+        write!(f, "{}: {}", self.label(), self.text())
     }
 }
 
@@ -91,7 +100,9 @@ pub enum NodeOutcome {
     Granted,
     /// The server refused the request, because another client holds one of the keys. A server also refuses an
     /// extension if a key no longer exists.
-    #[error("refused")]
+    ///
+    /// A [`NodeReply`] prints this outcome as `held` for a new lock, and as `no longer ours` otherwise.
+    #[error("not granted")]
     Refused,
     /// The server has released the lock by removing its keys.
     #[error("removed")]
@@ -113,6 +124,17 @@ pub enum NodeOutcome {
 }
 
 impl NodeOutcome {
+    /// Describes the outcome of a request, which `needed_own_keys` unless it was for a new lock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn describe(&self, needed_own_keys: bool) -> String {
+        match self {
+            Self::Refused if needed_own_keys => "no longer ours".to_owned(),
+            Self::Refused => "held".to_owned(),
+            _ => self.to_string(),
+        }
+    }
+
     /// Returns the vote that this outcome counts as, or `None` if the node has neither replied nor failed
     /// yet.
     pub(crate) fn vote(&self) -> Option<Vote> {

@@ -146,6 +146,7 @@ impl<'a> NodeRequest<'a> {
     /// Records the reply in the node's health, in the telemetry and in the ledger.
     fn finish(&self, mut reply: NodeReply) -> Finished {
         let Self { node, request, started, .. } = self;
+        reply.standing.needed_own_keys = !matches!(request.action, Action::Acquire(..) | Action::Restore(..));
         let outcome = &mut reply.outcome;
         if let NodeOutcome::Failed(error) = outcome {
             request.redact(error);

@@ -26,7 +26,7 @@ use super::{
     history::{Event, History, Outcome, Verb, now},
     record,
 };
-use crate::harness::adapter::Adapter;
+use crate::harness::{adapter::Adapter, confirmed};
 
 /// The TTL of each resource's locks. The default restart guard protects a lock only from calls whose TTL is
 /// at least as long, so all workers use the same TTL for a resource, and no extension exceeds that TTL.
@@ -214,7 +214,7 @@ impl<'a> Worker<'a> {
             1 => drop(lock),
             _ => {
                 let since = now();
-                let unlocked = lock.unlock().await;
+                let unlocked = confirmed(lock.unlock().await);
                 let outcome = unlocked.as_ref().map_or_else(outcome, |_| Outcome::Done);
                 self.log_request(
                     Verb::Unlock,

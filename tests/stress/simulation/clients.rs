@@ -18,7 +18,10 @@ use rand::{RngExt, SeedableRng, rngs::ChaCha8Rng, seq::IndexedRandom};
 use redlock_core::{Error, Lease, Lock, LockRequest, Redlock, Runtime, Token, UnlockOutcome};
 
 use super::{Outcome, World, checks::Hold, faults::Fault};
-use crate::harness::sim_runtime::{SimRuntime, poll_once};
+use crate::harness::{
+    confirmed,
+    sim_runtime::{SimRuntime, poll_once},
+};
 
 /// One task of a client. A client is a process with one current lock manager, which all of its tasks share.
 pub(super) struct Client {
@@ -214,12 +217,12 @@ impl Client {
         }
     }
 
-    /// Unlocks a lock, and checks that the outcome is true.
+    /// Unlocks a lock, and checks that the outcome is true. An unconfirmed release is returned as an error.
     async fn unlock(&self, lock: Lock, hold: usize) -> Result<UnlockOutcome, Error> {
         let ending = self.ending(hold, lock.is_valid());
         let unlocked = lock.unlock().await;
-        self.check_outcome(ending, unlocked.as_ref().copied());
-        unlocked
+        self.check_outcome(ending, unlocked.as_ref());
+        confirmed(unlocked)
     }
 
     /// Returns the state of a lock whose unlock is about to begin.
@@ -235,7 +238,7 @@ impl Client {
 
     /// Checks that an unlock reports success only for a lock that was held until the unlock began, and
     /// reports `Lost` only for a lock that was not.
-    fn check_outcome(&self, ending: Ending, unlocked: Result<UnlockOutcome, &Error>) {
+    fn check_outcome(&self, ending: Ending, unlocked: Result<&UnlockOutcome, &Error>) {
         let (client, rules) = (self.number, self.world.rules());
         match unlocked {
             // Unless the nodes may lose keys, the checker has verified that a quorum has the keys of every
@@ -248,7 +251,8 @@ impl Client {
                     || ending.repeated_releases != self.repeated_releases(),
                 "client {client} got `Lost` for an intact lock: {report:?}"
             ),
-            _ => assert!(ending.is_valid, "client {client} got {unlocked:?} for a lock that had expired"),
+            Err(error) => panic!("client {client} got an error other than `Lost` from an unlock: {error}"),
+            Ok(_) => assert!(ending.is_valid, "client {client} got {unlocked:?} for a lock that had expired"),
         }
         if let Ok(UnlockOutcome::Released) = unlocked {
             assert_eq!(
@@ -289,8 +293,7 @@ impl Client {
                 completed.get().into_iter().for_each(|ending| self.check_outcome(*ending, Err(error)));
             })
         } else {
-            let check =
-                |(ending, outcome): (_, Result<_, _>)| self.check_outcome(ending, outcome.as_ref().copied());
+            let check = |(ending, outcome): (_, Result<_, _>)| self.check_outcome(ending, outcome.as_ref());
             used.with_outcome().await.map(check)
         };
         match used {

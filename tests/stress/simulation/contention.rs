@@ -11,7 +11,10 @@ use rand::{RngExt, SeedableRng, rngs::ChaCha8Rng};
 use redlock_core::{MemoryBackend, Redlock, Runtime};
 
 use super::{faults::Faults, network::Network, timeline::Timeline};
-use crate::harness::sim_runtime::{Sim, SimRuntime};
+use crate::harness::{
+    confirmed,
+    sim_runtime::{Sim, SimRuntime},
+};
 
 /// The settings for one measurement with [`contend`].
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +82,7 @@ async fn take_turns(
             round_trips.lock().unwrap_or_else(PoisonError::into_inner)[took.min(3) - 1] += 1;
         }
         process.sleep(Duration::from_millis(1)).await;
-        lock.unlock().await.unwrap_or_else(|error| panic!("{error}"));
+        confirmed(lock.unlock().await).unwrap_or_else(|error| panic!("{error}"));
         process.sleep(Duration::from_millis(1)).await;
     }
 }

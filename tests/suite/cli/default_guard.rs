@@ -63,7 +63,7 @@ fn waiting_run_explains_a_restart_and_starts_its_job_after_the_ttl() {
     server.command::<()>(&["SET", "x", "holder", "EX", "3600"]);
     let line = CommandLine::new(slice::from_ref(&server), "run --verbose --wait 1m --ttl 5s x");
     let process = line.script("echo ran").start();
-    assert!(soon(|| process.err().contains("acquire: refused")), "{}", process.err());
+    assert!(soon(|| process.err().contains("acquire: held")), "{}", process.err());
 
     server.restart_empty();
 

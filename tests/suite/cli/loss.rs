@@ -75,7 +75,7 @@ fn command_is_stopped_when_another_client_overwrites_the_keys() {
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
     assert!(ended.err.contains("the lock on x was lost ("), "{}", ended.err);
     let refused =
-        servers[..2].iter().all(|server| ended.err.contains(&format!("{}: refused", server.address())));
+        ended.err.contains(&format!("{}, {}: no longer ours", servers[0].address(), servers[1].address()));
     assert!(refused, "{}", ended.err);
     assert!(servers[..2].iter().all(|server| server.get("x").as_deref() == Some("another")));
     assert!(is_removed_soon(&servers[2], "x"));
@@ -110,8 +110,8 @@ fn command_ends_before_the_lock_expires_when_a_majority_is_unresponsive() {
     assert_eq!(process.read("term"), "term\n", "{}", process.err());
     assert!(soon(|| !is_running(&background)));
     assert!(ended.err.contains("cannot extend the lock on x on a quorum"), "{}", ended.err);
-    let is_reported = |server: &Server| ended.err.contains(&format!("{}: no usable reply", server.address()));
-    assert!(servers[..2].iter().all(is_reported), "{}", ended.err);
+    let replies = format!("{}, {}: no usable reply", servers[0].address(), servers[1].address());
+    assert!(ended.err.contains(&replies), "{}", ended.err);
     servers.iter().for_each(Server::resume);
 }
 

@@ -1,10 +1,7 @@
 //! Tests what `redlock run` tells the user about servers that are under the restart guard. The cases that
 //! depend on exact timing are unit tests in `redlock-cli/src/node_health.rs`.
 
-use std::{
-    slice,
-    time::{Duration, Instant},
-};
+use std::slice;
 
 use redlock_tests::harness::server::Server;
 
@@ -54,7 +51,7 @@ fn outage_is_reported_if_guarded_servers_die() {
 
     servers[..2].iter_mut().for_each(Server::kill);
 
-    wait_for_message(&process, |message| message.matches("connection failed").count() == 2);
+    wait_for_message(&process, |message| servers_with(message, "connection failed") == 2);
     assert!(!process.err().contains(QUORUM_IS_BACK), "{}", process.err());
 }
 
@@ -63,7 +60,7 @@ fn outage_is_reported_if_guarded_servers_die() {
 fn guard_is_reported_while_another_client_holds_the_lock() {
     let server = server_with_a_holder();
     let process = CommandLine::new(slice::from_ref(&server), WAITS_FOR_AN_HOUR).start();
-    wait_for_message(&process, |message| message.contains("refused, under the restart guard"));
+    wait_for_message(&process, |message| message.contains("held, under the restart guard"));
 }
 
 /// The key may belong to a competitor's hopeless attempt, in which case no machine runs the job.
@@ -117,7 +114,16 @@ fn wait_for_message(process: &Process, predicate: impl Fn(&str) -> bool) {
 
 /// Returns whether `message` shows at least two of three servers under the guard.
 fn names_a_guarded_majority(message: &str) -> bool {
-    message.matches(GUARD).count() >= 2
+    servers_with(message, GUARD) >= 2
+}
+
+/// Counts the servers whose reply in `message` contains `text`. Servers with the same reply are grouped.
+fn servers_with(message: &str, text: &str) -> usize {
+    message
+        .split("; ")
+        .filter(|group| group.contains(text))
+        .map(|group| group.matches("127.0.0.1").count())
+        .sum()
 }
 
 const WAITS_FOR_AN_HOUR: &str = "run --ttl 1m --max-ttl 1h x -- true";

@@ -203,7 +203,7 @@ fn no_wait_option_runs_the_job_after_a_lost_reply() {
         process.err()
     );
     proxy.drop_replies("nightly", 0, AfterDrop::Cut);
-    assert!(soon(|| process.err().contains("acquire: refused")), "{}", process.err());
+    assert!(soon(|| process.err().contains("acquire: held")), "{}", process.err());
     server.command::<()>(&["ACL", "SETUSER", "app", "+@all"]);
     server.command::<()>(&["DEL", "nightly"]);
     let ended = process.finish();
@@ -318,7 +318,7 @@ fn waiting_run_starts_when_the_lock_expires_despite_a_long_retry_delay() {
     let servers = Server::start_some(3);
     servers.iter().for_each(|server| server.command::<()>(&["SET", "x", OTHER_TOKEN]));
     let process = CommandLine::new(&servers, "run --verbose --retry-delay 1h x").script("echo ran").start();
-    assert!(soon(|| process.err().matches("acquire: refused").count() >= 2), "{}", process.err());
+    assert!(soon(|| process.err().matches("acquire: held").count() >= 2), "{}", process.err());
     servers.iter().for_each(|server| server.command::<()>(&["PEXPIRE", "x", "300"]));
     let ended = process.finish();
     assert_eq!((ended.code, ended.out.as_str()), (0, "ran\n"), "{}", ended.err);

@@ -91,7 +91,7 @@ exec env --default-signal=INT setsid bash -c 'for host in a b; do "$@"; echo $? 
         let line = CommandLine::new(servers, &format!("run {options} x")).wrapped_in(wrapper);
         let mut process = line.script("echo $$ >up; exec sleep 20").start();
         if options == "--verbose" {
-            assert!(soon(|| process.err().contains("acquire: refused")), "{}", process.err());
+            assert!(soon(|| process.err().contains("acquire: held")), "{}", process.err());
         } else {
             process.wait_for("up");
         }

@@ -171,7 +171,7 @@ fn messages_name_signals_without_quotes() {
     let servers = Server::start_some(1);
     servers[0].command::<()>(&["SET", "x", "another"]);
     let process = CommandLine::new(&servers, "run --verbose x").script("true").start();
-    assert!(soon(|| process.err().contains("acquire: refused")));
+    assert!(soon(|| process.err().contains("acquire: held")));
     process.signal(Signal::TERM);
     let ended = process.finish();
     assert!(ended.err.contains("redlock: received SIGTERM while waiting"), "{}", ended.err);

@@ -51,7 +51,7 @@ fn watchdog_starts_even_if_the_binary_was_replaced_or_removed() {
             .wrapped_in(r#"cp "$1" own; shift; exec ./own "$@""#);
         let script = "echo up >up; while [ ! -e go ]; do sleep 0.1; done; exit 6";
         let mut process = line.script(script).start();
-        assert!(soon(|| process.err().contains("acquire: refused")), "{}", process.err());
+        assert!(soon(|| process.err().contains("acquire: held")), "{}", process.err());
         fs::remove_file(process.path("own")).unwrap();
         if replaced {
             fs::write(process.path("own"), "another version").unwrap();

@@ -24,6 +24,7 @@ use redlock_tests::{
     harness::proxy::{AfterDrop, Proxy},
     harness::server::{Server, eventually, everywhere},
     harness::sim_runtime::poll_once,
+    harness::unconfirmed,
 };
 
 use crate::connections::requests::{self, TTL, proxy_to};
@@ -401,7 +402,7 @@ async fn unlock_is_unconfirmed_if_the_same_server_finds_no_keys_after_a_lost_rep
         let redlock = requests::manager_of([adapter.open(&proxy.url())]);
         let lock = redlock.lock("a", TTL).await.unwrap();
         proxy.drop_replies("DEL", 1, AfterDrop::Cut);
-        let error = lock.unlock().await.unwrap_err();
+        let error = unconfirmed(lock.unlock().await);
         assert!(matches!(error, Error::NoQuorum(_)), "{adapter:?}: {error}");
         assert!(error.to_string().contains("the keys were gone after reconnecting"), "{adapter:?}: {error}");
     }

@@ -16,7 +16,7 @@ use futures_util::FutureExt as _;
 use redlock_core::{BackendErrorKind, BoxFuture, MemoryBackend, Redlock, Runtime, UnlockOutcome};
 use redlock_tests::{
     harness::sim_runtime::SimRuntime,
-    harness::{Harness, Interceptor, ms, s},
+    harness::{Harness, Interceptor, ms, s, unconfirmed},
 };
 
 use crate::in_memory::odd_nodes::Stubborn;
@@ -88,7 +88,7 @@ fn releases_that_time_out_are_abandoned_after_one_ttl() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(20)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.delay_replies(s(60)));
-        lock.unlock().await.unwrap_err();
+        unconfirmed(lock.unlock().await);
         harness.sleep(30_000).await;
         // After the first few retries, each node receives at most one retry per second.
         assert!(harness.requests().iter().all(|requests| *requests < 1 + 25), "{:?}", harness.requests());
@@ -208,9 +208,9 @@ fn release_that_always_fails_does_not_block_other_releases() {
         let redlock = harness.redlock_over(Stubborn);
         let [bad, good] =
             [redlock.lock("stubborn", s(60)).await.unwrap(), redlock.lock("x", s(60)).await.unwrap()];
-        bad.unlock().await.unwrap_err();
+        unconfirmed(bad.unlock().await);
         harness.nodes.iter().for_each(|node| node.fail_next(1, BackendErrorKind::Indeterminate));
-        good.unlock().await.unwrap_err();
+        unconfirmed(good.unlock().await);
         harness.sleep(10_000).await;
         harness.assert_free("x");
         assert!(harness.nodes[0].get("stubborn").is_some());

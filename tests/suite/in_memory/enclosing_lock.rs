@@ -186,7 +186,10 @@ fn releases_are_sent_without_yielding_after_the_loss() {
             let (_, of_using) = inner.with_outcome().await.unwrap();
             [of_using, first.unlock().await, redlock.unlock(second).await, third.keep_alive().unlock().await]
         });
-        assert_eq!(job.with_outcome().await.unwrap().0.map(Result::unwrap), [UnlockOutcome::Released; 4]);
+        assert_eq!(
+            job.with_outcome().await.unwrap().0.map(Result::unwrap),
+            [const { UnlockOutcome::Released }; 4]
+        );
         (0..4).for_each(|item| harness.assert_free(&format!("item:{item}")));
     });
 }

@@ -7,7 +7,7 @@ use redlock_core::{
     BackendError, BackendErrorKind, Error, LockBackend, LockParts, MemoryBackend, Token, async_trait,
     node::{Acquire, AcquireReply, Extend, Release, ReleaseReply, Replace},
 };
-use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s};
+use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s, unconfirmed};
 
 /// A node that fails every request and quotes the request, including its lock tokens, as some proxies do. The
 /// variant selects where the quoted text appears.
@@ -100,7 +100,7 @@ fn error_reports_the_number_of_attempts_of_the_failed_call() {
             1,
             "a transfer with `from_parts`"
         );
-        assert_eq!(attempts(&lock.unlock().await.unwrap_err()), 1, "an unlock");
+        assert_eq!(attempts(&unconfirmed(lock.unlock().await)), 1, "an unlock");
 
         harness.nodes.iter().for_each(MemoryBackend::start);
         let mut lock = redlock.lock("z", s(1)).await.unwrap();

@@ -3,7 +3,7 @@
 //! may get the lock, even if the parts are delivered twice or if requests arrive late or out of order.
 
 use redlock_core::{BackendErrorKind, Error, LockBackend as _, LockParts, Redlock, UnlockOutcome};
-use redlock_tests::harness::{Harness, MinimalBackend, ms, s};
+use redlock_tests::harness::{Harness, MinimalBackend, ms, s, unconfirmed};
 
 #[test]
 fn transfer_replaces_the_lock_token() {
@@ -59,7 +59,7 @@ fn importing_a_lock_again_after_a_failed_unlock_does_not_break_mutual_exclusion(
         let lock = first.from_parts(&parts).await.unwrap();
         // The release fails on every node, so the client retries it in the background.
         harness.nodes.iter().for_each(|node| node.fail_next(1, BackendErrorKind::Indeterminate));
-        assert!(matches!(lock.unlock().await, Err(Error::NoQuorum(_))));
+        assert!(matches!(unconfirmed(lock.unlock().await), Error::NoQuorum(_)));
         let again = second.from_parts(&parts).await;
         assert!(matches!(again, Err(Error::Lost(_))), "{again:?}");
         let contender = third.lock("x", s(30)).retry_forever().await.unwrap();

@@ -9,7 +9,7 @@ use redlock_core::{
     Redlock, Runtime as _, UnlockOutcome,
     node::{Acquire, AcquireReply, Extend, Release, ReleaseReply, Shorten},
 };
-use redlock_tests::harness::{Harness, Interceptor, loss_cause, ms, s, sim_runtime::SimRuntime};
+use redlock_tests::harness::{Harness, Interceptor, loss_cause, ms, s, sim_runtime::SimRuntime, unconfirmed};
 
 /// The requests for each kind of lock, with a TTL of 1 s.
 const KINDS: [fn(&Redlock) -> LockRequest; 7] = [
@@ -103,7 +103,7 @@ fn unlock_is_unconfirmed_if_the_keys_expire_while_the_release_is_in_flight() {
         harness.sleep(980).await;
         harness.nodes.iter().for_each(|node| node.delay_requests(ms(30)));
         let (unlocked, kept) = tokio::join!(lock.unlock(), held.unlock());
-        assert!(matches!(unlocked, Err(Error::NoQuorum(_))), "{unlocked:?}");
+        assert!(matches!(unconfirmed(unlocked), Error::NoQuorum(_)));
         assert!(matches!(kept, Ok(UnlockOutcome::Kept { .. })), "{kept:?}");
     });
 }
@@ -200,7 +200,7 @@ fn resent_release_is_unconfirmed_on_the_process_that_last_had_the_keys() {
         harness.nodes[0].shut_down();
         harness.nodes[0].start();
         lock.extend(s(10)).await.unwrap();
-        let error = lock.unlock().await.unwrap_err();
+        let error = unconfirmed(lock.unlock().await);
         assert!(matches!(error, Error::NoQuorum(_)), "{error}");
         assert!(error.to_string().contains("the keys were gone after reconnecting"), "{error}");
     });

@@ -7,7 +7,7 @@ use std::{future::pending, time::Duration};
 
 use futures_util::future::join;
 use redlock_core::{BackendErrorKind, Error, LockRequest, LossCause, MemoryBackend, UnlockOutcome};
-use redlock_tests::harness::{Harness, ms, outcome_codes, s};
+use redlock_tests::harness::{Harness, ms, outcome_codes, s, unconfirmed};
 
 const TTL: Duration = Duration::from_secs(30);
 
@@ -148,7 +148,7 @@ fn with_outcome_method_returns_both_the_closure_result_and_the_unlock_outcome() 
             assert_eq!(harness.nodes[0].get("healthy").is_some(), lease.is_some());
 
             assert!(matches!(run("wiped", MemoryBackend::clear).await.1, Err(Error::Lost(_))));
-            assert!(matches!(run("down", MemoryBackend::shut_down).await.1, Err(Error::NoQuorum(_))));
+            assert!(matches!(unconfirmed(run("down", MemoryBackend::shut_down).await.1), Error::NoQuorum(_)));
         });
     }
 }
@@ -160,7 +160,7 @@ fn failed_unlock_does_not_block_the_next_call_of_the_same_client() {
             let redlock = harness.redlock();
             let lock = redlock.lock("x", TTL).await.unwrap();
             harness.nodes.iter().for_each(|node| node.fail_next(1, BackendErrorKind::Transient));
-            lock.unlock().await.unwrap_err();
+            unconfirmed(lock.unlock().await);
 
             let (lock, took) = harness.timed(redlock.try_lock(next_names, TTL)).await;
             assert_eq!((lock.unwrap().attempts(), took), (1, Duration::ZERO));

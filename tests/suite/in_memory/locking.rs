@@ -11,7 +11,7 @@ use std::{
 use redlock_core::{
     BackendError, BackendErrorKind, Error, Lock, LockBackend, MemoryBackend, Redlock, Resources, Runtime,
 };
-use redlock_tests::harness::{Harness, Interceptor, attempts, ms, s};
+use redlock_tests::harness::{Harness, Interceptor, attempts, confirmed, ms, s};
 
 /// A key on only half of the nodes could belong to a split vote, so the call retries until the same lock
 /// token has stayed for a whole node timeout. The failed call must leave none of its own keys behind.
@@ -162,9 +162,9 @@ fn request_is_resent_once_after_a_disconnect() {
             let redlock = harness.redlock_over(|node| disconnecting(harness, node, runs_request, ms(1)));
             let mut lock = redlock.try_lock("x", s(10)).await.unwrap();
             lock.extend(s(10)).await.unwrap();
-            let unlocked = lock.unlock().await;
+            let unlocked = confirmed(lock.unlock().await);
             // If the first release ran, the resent release finds no keys. The client cannot tell whether it
-            // removed the keys itself or they had expired, so `unlock` returns an error.
+            // removed the keys itself or they had expired, so the release is unconfirmed.
             assert_eq!(unlocked.is_ok(), !runs_request, "{unlocked:?}");
             harness.assert_free("x");
         });
@@ -281,7 +281,7 @@ fn lock_reports_its_votes_attempts_and_validity() {
         harness.nodes[2].delay_replies(ms(5));
         let lock = harness.redlock().lock("x", s(10)).await.unwrap();
         let votes: Vec<String> = lock.replies().iter().map(ToString::to_string).collect();
-        assert_eq!(votes, ["node 0: refused", "node 1: granted", "node 2: granted"]);
+        assert_eq!(votes, ["node 0: held", "node 1: granted", "node 2: granted"]);
         assert_eq!(lock.attempts(), 1);
         assert_eq!(*lock.resources(), Resources::from("x"));
         assert_eq!(lock.remaining(), s(10) - ms(102) - ms(5));

@@ -19,7 +19,7 @@ use std::{
 use redlock_core::{BoxFuture, Error, Lease, MemoryBackend, Redlock, Runtime, UnlockOutcome};
 use redlock_tests::{
     harness::sim_runtime::SimRuntime,
-    harness::{Harness, Interceptor, outcome_codes, s},
+    harness::{Harness, Interceptor, confirmed, outcome_codes, s},
 };
 
 #[test]
@@ -74,7 +74,7 @@ fn backend_panics_on_a_majority_fail_with_no_quorum() {
                 assert!(lock.is_valid(), "{point:?}: one failed extension should not invalidate the lock");
                 lock.unlock().await.unwrap();
             } else {
-                assert_eq!(failed(lock.unlock().await.map(drop)), "xxm", "{point:?}");
+                assert_eq!(failed(confirmed(lock.unlock().await).map(drop)), "xxm", "{point:?}");
             }
         });
         fixture.assert_recovered(point, 2);

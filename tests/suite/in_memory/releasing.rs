@@ -8,7 +8,7 @@ use std::future::IntoFuture as _;
 use redlock_core::{Error, LockBackend, LossCause, UnlockOutcome};
 use redlock_tests::{
     harness::sim_runtime::poll_once,
-    harness::{Harness, loss_cause, ms, s},
+    harness::{Harness, loss_cause, ms, s, unconfirmed},
 };
 
 #[test]
@@ -64,13 +64,13 @@ fn unlocking_an_expired_lock_reports_the_loss_even_if_all_nodes_are_down() {
 }
 
 #[test]
-fn unlock_without_a_quorum_fails_promptly_and_finishes_in_the_background() {
+fn unlock_without_a_quorum_returns_promptly_and_finishes_in_the_background() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(20)).await.unwrap();
         harness.nodes[0].stop();
         harness.nodes[1].shut_down();
         let (unlocked, took) = harness.timed(lock.unlock()).await;
-        assert!(matches!(unlocked, Err(Error::NoQuorum(_))), "{unlocked:?}");
+        assert!(matches!(unconfirmed(unlocked), Error::NoQuorum(_)));
         assert!(took <= s(1), "{took:?}");
         harness.sleep(5_000).await;
         harness.nodes[0].resume();

@@ -11,7 +11,7 @@ use redlock_core::{
     BackendError, Error, LockBackend, LockRequest, Redlock, RedlockBuilder, UnlockOutcome, async_trait,
     node::{Acquire, AcquireReply, Extend, Release, ReleaseReply},
 };
-use redlock_tests::harness::{Harness, ms, s, sim_runtime::SimRuntime};
+use redlock_tests::harness::{Harness, confirmed, ms, s, sim_runtime::SimRuntime, unconfirmed};
 use rstest::rstest;
 
 #[rstest]
@@ -59,7 +59,7 @@ fn calls_to_hung_servers_fail_after_their_timeout(
         harness.nodes.iter().for_each(|node| node.stop());
         for (call, (result, took)) in [
             ("extend", harness.timed(async { lock.extend(ms(ttl)).await.map(drop) }).await),
-            ("unlock", harness.timed(async { lock.unlock().await.map(drop) }).await),
+            ("unlock", harness.timed(async { confirmed(lock.unlock().await).map(drop) }).await),
             ("try_lock", harness.timed(async { redlock.try_lock("y", ms(ttl)).await.map(drop) }).await),
         ] {
             assert!(matches!(result, Err(Error::NoQuorum(_))), "{call}: {result:?}");
@@ -92,7 +92,7 @@ fn automatic_extension_waits_longer_only_after_a_timeout(
 fn release_retries_keep_the_shorter_timeout() {
     Harness::new(1).test(async |harness| {
         let (backend, redlock) = Recorder::with_manager(harness, true, None);
-        redlock.lock("x", s(1)).await.unwrap().unlock().await.unwrap_err();
+        unconfirmed(redlock.lock("x", s(1)).await.unwrap().unlock().await);
         harness.sleep(200).await;
         let sent: Vec<_> = backend.sent("release").iter().map(|sent| [sent.at, sent.timeout]).collect();
         assert_eq!(sent, [[0, 250], [300, 50], [400, 50]].map(|millis| millis.map(ms)));

@@ -20,6 +20,7 @@ use redlock_redis_rs::RedisBackend;
 use redlock_tests::harness::{
     s,
     server::{Server, eventually, everywhere, wait_until},
+    unconfirmed,
 };
 use rstest::rstest;
 use tokio::{
@@ -139,7 +140,7 @@ impl Work {
             Self::RetriedRelease => {
                 let lock = request.await.unwrap();
                 backend.node.fail_next(usize::MAX, BackendErrorKind::Transient);
-                lock.unlock().await.unwrap_err();
+                unconfirmed(lock.unlock().await);
                 delay("release");
                 backend.node.fail_next(0, BackendErrorKind::Transient);
             }

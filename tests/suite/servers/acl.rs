@@ -92,7 +92,8 @@ async fn every_documented_permission_is_required() {
     let server = Server::start();
     allow(&server, &COMMANDS);
     assert_eq!(run_all_operations(&server).await, [Ok(()), Ok(()), Ok(()), Ok(())]);
-    for missing in COMMANDS {
+    // The lock manager enforces `+info`, which `info_permission.rs` tests.
+    for missing in COMMANDS.into_iter().filter(|command| *command != "+info") {
         let others: Vec<_> = COMMANDS.into_iter().filter(|command| *command != missing).collect();
         allow(&server, &others);
         let replies = run_all_operations(&server).await;

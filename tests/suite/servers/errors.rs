@@ -9,6 +9,7 @@ use redlock_core::{BackendErrorKind, Error, NodeOutcome, Redlock, UnlockOutcome}
 use redlock_tests::{
     harness::adapter::Adapter::{self, Fred, RedisRs},
     harness::server::{ReservedPort, Server, eventually, everywhere},
+    harness::unconfirmed,
 };
 use rstest::rstest;
 
@@ -191,7 +192,7 @@ async fn release_skips_a_key_that_changed_type_and_removes_the_other_keys(
         if released_by_drop {
             drop(lock);
         } else {
-            let failed = lock.unlock().await.unwrap_err();
+            let failed = unconfirmed(lock.unlock().await);
             assert!(matches!(failed, Error::Rejected(_)) && mentions(&failed, "WRONGTYPE"), "{failed}");
         }
         for name in ["a", "c"] {
@@ -219,7 +220,7 @@ async fn unlock_is_rejected_if_the_only_key_changed_type(#[values(RedisRs, Fred)
         assert!(eventually(SOON, || server.get("a").is_some()).await);
         make_list(server, "a");
     }
-    let failed = lock.unlock().await.unwrap_err();
+    let failed = unconfirmed(lock.unlock().await);
     assert!(matches!(failed, Error::Rejected(_)), "{failed}");
     assert!(mentions(&failed, "WRONGTYPE") || mentions(&failed, "string type"), "{failed}");
     assert!(servers.iter().all(|server| is_list(server, "a")));

@@ -110,7 +110,8 @@ async fn error_lists_every_address_and_cause_when_all_nodes_are_down() {
     // error gives the cause for every node.
     for _ in 0..10 {
         let failed = redlock.try_lock("a", TTL).await.unwrap_err();
-        assert_eq!(failed.to_string().matches("Connection refused").count(), 3, "{failed}");
+        let replies = failed.report().unwrap().replies.iter();
+        assert_eq!(replies.filter(|it| it.to_string().contains("Connection refused")).count(), 3, "{failed}");
     }
 }
 

@@ -16,7 +16,7 @@ use redlock_fred::{
 use redlock_tests::{
     harness::cluster::Cluster,
     harness::server::{Server, eventually},
-    harness::{ms, s},
+    harness::{ms, s, unconfirmed},
 };
 
 /// A TTL that is long enough that no key expires during a test.
@@ -59,7 +59,7 @@ async fn release_refused_because_of_too_many_unanswered_requests_is_retried_late
 
     let (key, token) = (Resources::from("refused"), "1".repeat(40).parse().unwrap());
     join_all((0..1_000).map(|_| node.acquire(Acquire::new(&key, &token, TTL, ms(100))))).await;
-    lock.unlock().await.unwrap_err();
+    unconfirmed(lock.unlock().await);
     server.resume();
 
     assert!(eventually(s(60), || server.get("held").is_none()).await, "the release was not retried");

@@ -7,6 +7,7 @@ use std::time::Duration;
 use redlock_core::{Error, Redlock, UnlockOutcome};
 use redlock_tests::{
     harness::adapter::Adapter::{self, Fred, RedisRs},
+    harness::confirmed,
     harness::server::{Monitor, Server, eventually, everywhere, manager},
 };
 use rstest::rstest;
@@ -104,7 +105,7 @@ impl Recording {
         // Release a lock as well, so that the servers have the release script cached.
         let lock = redlock.lock("released", TTL).await.expect("healthy nodes");
         assert!(eventually(SOON, || servers.iter().all(|server| server.get("released").is_some())).await);
-        lock.unlock().await.expect("healthy nodes");
+        confirmed(lock.unlock().await).expect("healthy nodes");
         assert!(eventually(SOON, || everywhere(servers, "released", None)).await);
         let monitors = servers.iter().map(Server::monitor).collect();
         Self { redlock: redlock.clone(), monitors, marks: 0 }

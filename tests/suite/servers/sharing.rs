@@ -10,6 +10,7 @@ use redlock_core::{
 };
 use redlock_tests::{
     harness::adapter::Adapter,
+    harness::confirmed,
     harness::server::{ReservedPort, Server, eventually, everywhere},
 };
 
@@ -55,7 +56,7 @@ async fn run_three_readers(redlock: &Redlock, name: &str) -> Result<(), Error> {
     }
     for mut reader in readers {
         reader.extend(2 * TTL).await?;
-        reader.unlock().await?;
+        confirmed(reader.unlock().await)?;
     }
     Ok(())
 }
@@ -80,7 +81,9 @@ async fn readers_need_exactly_the_documented_permissions() {
         reading.unlock().await.unwrap();
         waiting.await.unwrap().unwrap().unlock().await.unwrap();
 
-        for missing in PERMISSIONS.split_whitespace().filter(|word| !["~locks:*", "-sort"].contains(word)) {
+        for missing in
+            PERMISSIONS.split_whitespace().filter(|word| !["~locks:*", "-sort", "+info"].contains(word))
+        {
             manager_with_permissions(adapter, &servers, &PERMISSIONS.replacen(missing, "", 1)).await;
             // Use a new name for each missing permission. A lock that could not be released stays on the
             // servers, and could make the next case fail for the wrong reason.

@@ -3,7 +3,7 @@
 //! checks the fields of the spans, and which events a service would log at the default level, info.
 
 use redlock_core::{BackendErrorKind, Error, Lease, Runtime, UnlockOutcome, node::ServerRole};
-use redlock_tests::harness::{Harness, ms, s};
+use redlock_tests::harness::{Harness, ms, s, unconfirmed};
 use rstest::rstest;
 use tracing::Level;
 
@@ -255,7 +255,7 @@ fn unlock_span_reports_whether_the_lock_was_still_held() {
         assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
         let lock = redlock.lock("x", s(10)).await.unwrap();
         harness.nodes[1..].iter().for_each(|node| node.shut_down());
-        assert!(matches!(lock.unlock().await, Err(Error::NoQuorum(_))));
+        assert!(matches!(unconfirmed(lock.unlock().await), Error::NoQuorum(_)));
     });
     let unlocks: Vec<_> = capture.spans().into_iter().filter(|span| span.text == "unlock").collect();
     let outcomes: Vec<_> = unlocks.iter().map(|span| span.get("outcome")).collect();

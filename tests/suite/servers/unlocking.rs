@@ -1,0 +1,78 @@
+//! Tests the results and the messages of calls that real servers cannot confirm.
+
+use std::time::Duration;
+
+use redlock_core::{Error, UnlockOutcome};
+use redlock_tests::harness::{
+    adapter::Adapter,
+    server::{Server, eventually, everywhere},
+    unconfirmed,
+};
+use rstest::rstest;
+
+const TTL: Duration = Duration::from_secs(600);
+const SOON: Duration = Duration::from_secs(20);
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn release_without_a_majority_is_unconfirmed_and_removes_the_keys_later(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+) {
+    let mut servers = [(); 3].map(|()| Server::start_durable());
+    let redlock = adapter.manager(&servers).build().unwrap();
+    let [a, b, c] = ["a", "b", "c"].map(|name| redlock.lock(name, TTL));
+    let (a, b, c) = (a.await.unwrap(), b.await.unwrap(), c.await.unwrap().keep_alive());
+    let job = redlock.using("d", TTL, async |_| {
+        assert!(eventually(SOON, || servers.iter().all(|server| server.get("d").is_some())).await);
+        servers[1..].iter_mut().for_each(Server::kill);
+    });
+    let ((), of_using) = job.with_outcome().await.unwrap();
+    for unlocked in [of_using, a.unlock().await, redlock.unlock(b).await, c.unlock().await] {
+        assert!(unlocked.as_ref().is_ok_and(|it| *it != UnlockOutcome::Released && *it == it.clone()));
+        let reason = unconfirmed(unlocked);
+        assert!(
+            matches!(reason, Error::NoQuorum(_)) && reason.to_string().contains("no usable reply"),
+            "{reason}"
+        );
+    }
+    servers[1..].iter_mut().for_each(Server::restart);
+    assert!(
+        eventually(SOON, || ["a", "b", "c", "d"].iter().all(|key| everywhere(&servers, key, None))).await
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn five_new_servers_share_one_short_explanation() {
+    let servers = [(); 5].map(|()| Server::start_elsewhere(&[]));
+    let redlock = Adapter::RedisRs.manager(&servers).node_timeout(SOON).build().unwrap();
+    let error = redlock.lock("nightly-report", TTL).await.unwrap_err().to_string();
+    assert!(error.len() < 400 && error.matches("has just started").count() == 1, "{error}");
+    assert!(servers.iter().all(|server| error.contains(&server.address())), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refusal_says_whether_the_lock_is_held_or_no_longer_ours() {
+    let server = Server::start();
+    let redlock = Adapter::RedisRs.manager([&server]).node_timeout(SOON).build().unwrap();
+    let mut lock = redlock.lock("extended", TTL).await.unwrap();
+    let parts = redlock.lock("transferred", TTL).await.unwrap().into_parts();
+    server.command::<()>(&["MSET", "extended", "other", "transferred", "other", "new", "other"]);
+    for (error, text) in [
+        (redlock.try_lock("new", TTL).await.unwrap_err(), "held"),
+        (lock.extend(TTL).await.unwrap_err(), "no longer ours"),
+        (redlock.from_parts(&parts).await.unwrap_err(), "no longer ours"),
+    ] {
+        assert!(error.to_string().ends_with(&format!("{}: {text})", server.address())), "{error}");
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn error_of_a_full_server_names_a_remedy(#[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter) {
+    let server = Server::start_with(&["--maxmemory", "1"]);
+    let request = adapter.manager([&server]).node_timeout(SOON).build().unwrap().try_lock("x", TTL);
+    for request in [request.clone(), request.clone(), request.fenced()] {
+        let error = request.await.unwrap_err().to_string();
+        assert!(error.contains("OOM") && error.contains("delete data or raise maxmemory"), "{error}");
+    }
+}
