@@ -64,8 +64,8 @@ struct Known {
 /// The probes that got no answer although the accompanying request succeeded, since the last answer.
 ///
 /// Some servers answer requests but never a probe. Each probe then delays its request, or makes the server
-/// close the connection. After [`MAX_UNANSWERED`] such probes, a server that has never answered therefore gets
-/// only one probe in each [`PROBE_INTERVAL`].
+/// close the connection. After [`MAX_UNANSWERED`] such probes, a server that has never answered therefore
+/// gets only one probe in each [`PROBE_INTERVAL`].
 #[derive(Debug, Default)]
 struct Unanswered {
     count: u32,

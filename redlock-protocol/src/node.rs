@@ -78,7 +78,8 @@ impl<C: ClientConnection> Node<C> {
     ///
     /// The connection that `connect` returns must route each command to the right server. The node always
     /// uses scripts, because the Cluster's servers may support different native commands. The node cannot
-    /// watch keys or report an uptime.
+    /// watch keys or report an uptime. It probes only for the eviction policy, on the shard of a request that
+    /// has just been answered.
     pub fn cluster(connect: Connect<C>) -> Self {
         Self::with_connect(connect, LeadsTo::Cluster, None)
     }
@@ -87,8 +88,8 @@ impl<C: ClientConnection> Node<C> {
     ///
     /// The node never replaces `connection`, so reconnecting is up to the caller or the client library. The
     /// node does not see such a reconnection, so the connection could lead to a different server at any time.
-    /// The node therefore does not ask the server for its identity or uptime, and cannot report them. The
-    /// node cannot watch keys either.
+    /// The node therefore asks the server only for its eviction policy, and cannot report an identity or an
+    /// uptime. The node cannot watch keys either.
     pub fn over(connection: C, leads_to: LeadsTo) -> Self {
         let connecting_on = Arc::new(ConnectingOn::here());
         let links = PerRuntime::new(move || {
@@ -310,8 +311,8 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         self.link().server(|server| server.info())
     }
 
-    /// Returns a lower bound on the server's uptime. This requires a node created by [`Node::server`], a Redis
-    /// user with `+info`, and a server that allows `INFO` in scripts.
+    /// Returns a lower bound on the server's uptime. This requires a node created by [`Node::server`], a
+    /// Redis user with `+info`, and a server that allows `INFO` in scripts.
     fn uptime(&self) -> Result<Duration, BackendError> {
         self.probed_link()?.server(|server| server.uptime(now()))
     }

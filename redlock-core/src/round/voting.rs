@@ -103,8 +103,8 @@ impl Sent {
     /// Returns whether the first try of a resent request may be the reason why the keys are missing.
     pub(super) fn may_have_removed_the_keys(self, request: &Request, node: &Node) -> bool {
         match request.action {
-            // After a restart or a failover, the keys count as lost. Even a reloaded append-only file may have
-            // lacked them.
+            // After a restart or a failover, the keys count as lost. Even a reloaded append-only file may
+            // have lacked them.
             Action::Release | Action::RetryRelease => !self.reached_another_process(request, node),
             Action::Shorten(ttl) => node.settings.now() >= self.at + node.settings.drift.validity(ttl),
             _ => false,
