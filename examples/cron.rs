@@ -93,9 +93,10 @@ impl Schedule {
                 if is_on_time() && timeout(self.job_timeout, job(tick, guard.lease())).await.is_err() {
                     eprintln!("{}: job cancelled after {:?}", self.name, self.job_timeout);
                 }
-                // Unlocking leaves the keys on the servers until `min_hold` has passed. An error is harmless,
-                // because the keys then expire before the next tick.
-                let _ = guard.unlock().await;
+                // Unlocking leaves the keys on the servers until `min_hold` has passed.
+                if let Err(lost) = guard.unlock().await {
+                    eprintln!("{}: another replica may have run this tick too: {lost}", self.name);
+                }
             }
         }
     }

@@ -40,10 +40,7 @@ async fn handle_request(redlock: &Redlock) -> Result<LockParts, Error> {
 async fn work(redlock: &Redlock, message: &LockParts) -> Result<String, Error> {
     let lock = redlock.from_parts(message).await?;
     let done = format!("took over the lock, which is valid for another {:.1?}", lock.remaining());
-    // Only log an error from `unlock`. Returning the error could make the caller repeat the finished work.
-    if let Err(error) = lock.unlock().await {
-        eprintln!("the work is done, but the unlock failed: {error}");
-    }
+    lock.unlock().await?;
     Ok(done)
 }
 

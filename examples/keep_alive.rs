@@ -27,10 +27,7 @@ async fn main() -> Result<(), Box<dyn StdError>> {
         () = import.lost() => println!("lost the lock, so the import must stop"),
         () = sleep(TTL * 3) => println!("finished after 3 TTLs; lock still valid: {}", import.is_valid()),
     }
-    match import.unlock().await {
-        Ok(outcome) => println!("{outcome:?}"),
-        Err(error) => eprintln!("the unlock failed: {error}"),
-    }
+    println!("{:?}", import.unlock().await?);
     Ok(())
 }
 

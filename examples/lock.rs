@@ -13,14 +13,12 @@ use redlock_redis_rs::{Error, Redlock, UnlockOutcome};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn StdError>> {
     let redlock = redlock_examples::connect(env::args().skip(1))?;
-    if let Some(outcome) = work(&redlock).await? {
-        println!("unlocked: {outcome:?}");
-    }
+    println!("unlocked: {:?}", work(&redlock).await?);
     Ok(())
 }
 
-/// Returns the outcome of the release, or `None` if the unlock failed.
-async fn work(redlock: &Redlock) -> Result<Option<UnlockOutcome>, Error> {
+/// Returns the outcome of the release, or `Error::Lost` if the lock was lost during the work.
+async fn work(redlock: &Redlock) -> Result<UnlockOutcome, Error> {
     let ttl = Duration::from_secs(10);
     let mut lock = redlock.lock("report", ttl).await?;
     println!("locked after {} attempt(s), valid for another {:.1?}", lock.attempts(), lock.remaining());
@@ -35,20 +33,14 @@ async fn work(redlock: &Redlock) -> Result<Option<UnlockOutcome>, Error> {
     // A lock expires when its TTL runs out, even if the work is not finished. Check that the lock is still
     // valid right before each step that must not run twice.
     println!("still valid: {}", lock.is_valid());
-    match lock.unlock().await {
-        Ok(outcome) => Ok(Some(outcome)),
-        Err(error) => {
-            eprintln!("the work is done, but the unlock failed: {error}");
-            Ok(None)
-        }
-    }
+    lock.unlock().await
 }
 
 #[cfg(test)]
 #[tokio::test(start_paused = true)]
 async fn lock_excludes_other_calls_until_it_is_released() {
     let redlock = redlock_examples::connect([]).unwrap();
-    assert_eq!(work(&redlock).await.unwrap(), Some(UnlockOutcome::Released));
+    assert_eq!(work(&redlock).await.unwrap(), UnlockOutcome::Released);
     assert!(
         redlock.try_lock("report", Duration::from_secs(10)).await.is_ok(),
         "the lock should be free again"

@@ -20,9 +20,7 @@ async fn main() -> Result<(), Box<dyn StdError>> {
     for account in ["account:1", "account:2", "account:3"] {
         println!("{account} is {}", if is_free(&redlock, account).await? { "free" } else { "held" });
     }
-    if let Err(error) = transfer.unlock().await {
-        eprintln!("the transfer is done, but the unlock failed: {error}");
-    }
+    transfer.unlock().await?;
     Ok(())
 }
 

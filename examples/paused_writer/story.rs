@@ -77,7 +77,7 @@ impl Scenario {
         b.account.write(sum, lock_b.fence()).await?;
         timeline.log_with_balance(B, &format!("adds {DEPOSIT_B}, and writes {sum}"), sum);
         let mut fences: Vec<NonZeroU64> = [lock_a.fence(), lock_b.fence()].into_iter().flatten().collect();
-        release(lock_b).await;
+        lock_b.unlock().await?;
         timeline.log(B, "releases the lock");
         sleep(TTL / 5).await;
 
@@ -111,7 +111,7 @@ impl Scenario {
         let sum = seen + DEPOSIT_A;
         self.a.account.write(sum, fence).await?;
         timeline.log_with_balance(A, &format!("adds {DEPOSIT_A}, and writes {sum}"), sum);
-        release(lock).await;
+        lock.unlock().await?;
         Ok(fence)
     }
 
@@ -173,13 +173,6 @@ impl Ending {
 pub(crate) fn unique_name(name: &str) -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     format!("{name}_{}_{}", process::id(), now.as_micros())
-}
-
-/// Releases `lock` after a deposit. An error is only logged, because the deposit must not be repeated.
-async fn release(lock: Lock) {
-    if let Err(error) = lock.unlock().await {
-        eprintln!("the deposit is made, but the unlock failed: {error}");
-    }
 }
 
 fn validity(lock: &Lock) -> &'static str {

@@ -199,13 +199,11 @@ impl Run {
             timeline.detail(to, name, &format!("releases after {} ms", span.length().as_millis()), &[]);
             holds.push(Hold { worker, requested_at, span, round_time });
             match lock.unlock().await {
+                Ok(redlock_redis_rs::UnlockOutcome::Unconfirmed { reason, .. }) => {
+                    timeline.log(timeline.now(), name, &format!("cannot confirm the release: {reason}"));
+                }
                 Ok(_) => {}
-                Err(redlock_redis_rs::Error::Lost(_)) => {
-                    timeline.log(timeline.now(), name, "had lost the lock before releasing it")
-                }
-                Err(error) => {
-                    timeline.log(timeline.now(), name, &format!("cannot confirm the release: {error}"))
-                }
+                Err(_) => timeline.log(timeline.now(), name, "had lost the lock before releasing it"),
             }
             // Pause, so that this worker does not acquire the lock again before the other workers notice that
             // it is free.

@@ -156,6 +156,7 @@ mod in_memory {
     mod fenced_holds;
     pub(crate) mod fencing;
     mod fifo_recipe;
+    mod first_program;
     mod handover;
     mod input_limits;
     mod inspecting;
