@@ -46,9 +46,9 @@ pub(crate) struct KnownServer {
 struct Known {
     /// The server's answer to a probe, or `None` if the server still has to be probed.
     answer: Option<ServerAnswer>,
-    /// When the current `PROBE_INTERVAL` started, which is when a request last decided to send a probe.
+    /// When the next probe is due, which is one `PROBE_INTERVAL` after a request last decided to send one.
     /// `None` lets the next request send a probe immediately.
-    last_probe: Option<Instant>,
+    next_probe: Option<Instant>,
     /// The hashes of the scripts that have run on this connection, and that should therefore be in the
     /// server's script cache.
     scripts: Vec<&'static str>,
@@ -111,13 +111,13 @@ impl Known {
         let now = now();
         let is_due = self.has_interval_passed(now);
         if is_due {
-            self.last_probe = Some(now);
+            self.next_probe = Some(now + PROBE_INTERVAL);
         }
         is_due
     }
 
     fn has_interval_passed(&self, now: Instant) -> bool {
-        self.last_probe.is_none_or(|asked| now.saturating_duration_since(asked) >= PROBE_INTERVAL)
+        self.next_probe.is_none_or(|due| now >= due)
     }
 
     /// Records the result of a probe that was `sent` at this time.
@@ -133,7 +133,7 @@ impl Known {
                 if self.answer.is_none() {
                     self.unanswered().record(sent, now());
                 }
-                self.last_probe = None;
+                self.next_probe = None;
                 return;
             }
         };
@@ -143,7 +143,7 @@ impl Known {
             Arc::make_mut(&mut new.info).local_address = self.local_address;
             self.answer = Some(new);
         }
-        self.last_probe = self.last_probe.max(Some(sent));
+        self.next_probe = self.next_probe.max(Some(sent + PROBE_INTERVAL));
         *self.unanswered() = Unanswered { has_ever_answered: true, ..Unanswered::default() };
     }
 }

@@ -42,9 +42,7 @@ impl Sent {
     /// moved even after it returns. Any poll can send the request over the current runtime's connection, for
     /// example in a resend or after a wrapper's delay.
     pub(super) fn record_poll(&mut self) {
-        if self.runtime.is_some() && self.has_moved() {
-            self.runtime = None;
-        }
+        self.runtime = self.runtime.filter(|runtime| *runtime == RuntimeId::current());
     }
 
     /// Adds the identity of the server to its `reply`, checks whether the reply counts as a vote, and records
@@ -121,7 +119,7 @@ impl Sent {
     /// Returns whether the request may have used another runtime's connection, because its `RuntimeId` has
     /// changed at some point.
     fn has_moved(self) -> bool {
-        self.runtime != Some(RuntimeId::current())
+        !self.runtime.is_some_and(RuntimeId::is_unchanged)
     }
 
     /// Returns a lower bound on the uptime that the node's server had when the request was sent.

@@ -382,8 +382,8 @@ async fn server_is_probed_every_5_s() {
     assert_eq!(link.request(Ok(1)).await, (true, 1));
     let needs_probe = |after| !link.server().needs_no_probe(now() + after);
     assert!(needs_probe(PROBE_INTERVAL));
-    let asked = link.server().known().last_probe.unwrap();
-    assert!(link.server().needs_no_probe(asked + PROBE_INTERVAL / 2));
+    let due = link.server().known().next_probe.unwrap();
+    assert!(link.server().needs_no_probe(due - PROBE_INTERVAL / 2));
 }
 
 #[tokio::test]

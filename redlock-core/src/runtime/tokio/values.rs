@@ -138,6 +138,11 @@ impl RuntimeId {
         Handle::try_current()
             .map_or_else(|_| Self::Outside(ENDED_LENDERS.load(SeqCst)), |runtime| Self::Tokio(runtime.id()))
     }
+
+    /// Returns whether this ID, which was current earlier in the same poll, is still current.
+    pub(crate) fn is_unchanged(self) -> bool {
+        matches!(self, Self::Tokio(_)) || self == Self::current()
+    }
 }
 
 /// How many borrowed values have been removed in this process.
