@@ -6,6 +6,12 @@
 //! without their data. Afterwards the checker verifies that no two workers relied on a lock at the same time,
 //! that no increment was lost, and that the fencing tokens of each resource are unique and in order.
 //!
+//! The fault `forget` checks the default restart guard, and needs at least two servers. Every few seconds,
+//! servers restart without their data, usually a majority. Meanwhile half of the workers are paused, and one
+//! worker restarts, so that it has no evidence of the loss. The workers use one TTL for each resource, and
+//! reach the servers at `127.0.0.2`, so that the servers do not count as local. As in the simulation, a
+//! server that is killed soon after an empty restart loses its data again.
+//!
 //! No lock can prevent a late write by a process that is paused between checking its lock's validity and
 //! writing. The nemesis therefore never pauses a worker in that window, although it may kill the worker. A
 //! write that still finishes after the lock has expired is counted as late instead of as a violation.

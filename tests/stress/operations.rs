@@ -6,6 +6,8 @@
 //!
 //! A run fails on two holders, on a free name that is reported as held, on a call that hangs, and on a client
 //! that does not recover. Only a failover that can lose writes excuses two holders, as `excuses.rs` explains.
+//!
+//! The test never interrupts a migration or combines two operations.
 
 use std::{
     collections::BTreeMap,
