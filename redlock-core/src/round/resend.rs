@@ -4,6 +4,9 @@
 //! are healthy again. The request is therefore resent once after a broken connection, and once after an error
 //! that shows that the server did not execute it, such as `MOVED`. A Cluster client can need both, because it
 //! may learn of a crashed primary from the broken connection, and of the new primary only from a redirection.
+//!
+//! A duplicate is harmless, because it carries the same lock token. An acquire request is not resent if the
+//! attempt's release has already been sent to that server, because resending would recreate the key.
 
 use crate::backend::BackendError;
 
