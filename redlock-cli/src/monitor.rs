@@ -1,6 +1,10 @@
 //! Tracks the health of the nodes during `redlock run`. Each backend is wrapped in a `MonitoredNode`, which
 //! reports the replies to lock requests to a shared `NodeMonitor`. The monitor prints changed replies with
 //! `--verbose`, and warns when a minority of the nodes fails or no quorum is available.
+//!
+//! After its first message that no quorum is available, a run that waits without a time limit prints another
+//! message when the cause changes or the quorum returns. With `--any` or `--permits`, it does not report the
+//! quorum's return until a name is free.
 
 use std::{
     collections::BTreeMap,

@@ -96,6 +96,10 @@ impl NodeHealth {
     ///
     /// Failed extensions are tolerated for a while, because they are retried, and a warning about a harmless
     /// fault would make cron send mail. Other failures count at once, because the run may be about to exit.
+    ///
+    /// A failed extension thus normally causes no warning until extensions have kept failing for a third of
+    /// the TTL. A briefer fault can still cause a warning if it occurs before the job starts, in about the
+    /// job's first second, or around the end of the run.
     pub(crate) fn record_reply(
         &mut self,
         operation: Operation,

@@ -291,6 +291,10 @@ pub(crate) fn watch(grace: Duration, output: &Output) -> u8 {
 /// parent, and the scan would take them for daemons. Suspending the group before the expiry would risk the
 /// same problem: if `redlock run` dies, the kernel sends SIGHUP to the suspended group, and SIGHUP can kill
 /// the command.
+///
+/// That risk remains if `redlock run` is killed after the expiry, while the group is suspended. The command's
+/// children in other sessions then count as daemons, and keep running without the lock. The kernel also sends
+/// SIGCONT, so a command that survives SIGHUP runs without the lock until the watchdog kills the job.
 fn suspend_at_expiry(tree: &ProcessTree) {
     let (expiry, command) = (tree.valid_until, tree.job.command);
     // If the system cannot start a thread, the command still gets SIGKILL after the scan.

@@ -4,6 +4,9 @@
 //! unresponsive. Commands that arrive while it is connecting wait in a FIFO queue. Connections are numbered
 //! from 1, and each reply carries the number of its connection, so that a late error from an old connection
 //! cannot close the current connection. The submodule `connecting` opens the connections.
+//!
+//! If a failover moves an address to a new primary, the old connection stays open until the old primary has
+//! answered the requests that were already sent to it.
 
 use std::{
     mem,

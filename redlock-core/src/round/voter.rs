@@ -1,5 +1,7 @@
 //! Keeps track of which server process replies through a node, and collects the facts from which
 //! `rules/restarts.rs` decides whether that server must wait.
+//!
+//! After a failover, the wait is counted from the old server's last reply to a request other than an unlock.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
