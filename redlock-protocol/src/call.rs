@@ -4,6 +4,10 @@
 //! identity and uptime. Inside it, [`Call::exchange`] sends the command over the node's [`Link`], which
 //! connects if necessary. Most commands need none of that, so [`Call::send`] takes a shortcut for them. On
 //! both paths, [`Call::check_reply`] checks that the reply fits the command.
+//!
+//! A grant must belong to its request. Client libraries match replies to commands by their order. Following a
+//! Cluster's redirections can upset that order, so neither adapter follows them. On a fred client that the
+//! application shares, a grant must identify its request.
 
 use std::{
     future::ready,

@@ -3,6 +3,8 @@
 //! For each error, a backend needs to know whether the request may have taken effect, whether a retry can
 //! help, and whether to reconnect. [`classify`] decides this by looking up the error's code or text in the
 //! tables at the end of this file. The module also recognizes TLS certificate errors.
+//!
+//! If you add an error on which users have to act, add its message to `docs/errors.md` too.
 
 use redlock_core::{BackendError, BackendErrorKind, node::in_one_line};
 

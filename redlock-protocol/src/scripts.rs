@@ -16,6 +16,15 @@
 //! In a migrating Cluster slot, a script aborts if it uses a key that no longer exists. A script must
 //! therefore not remove the last live reader from a set and then use that set.
 //!
+//! A script changes an additional key, such as a fencing counter or a note, only if the key is missing or
+//! holds the expected kind of value, because any other value could be another client's lock. A shared lock's
+//! reader set must last at least as long as its lock key. Otherwise a release could overlook the other
+//! readers.
+//!
+//! If you change a script, make the same change in its `_ONE` variant and in the core's `memory/execute.rs`,
+//! and add a check to `conformance` so that the two stay alike. Clients of all releases share servers, so
+//! what is stored must stay compatible.
+//!
 //! # Numbers
 //!
 //! Redis and Valkey run Lua 5.1, whereas Dragonfly and Garnet run Lua 5.4. Servers also differ in how they

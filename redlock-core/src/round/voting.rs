@@ -3,6 +3,13 @@
 //! `rules/admission.rs` makes the decision, and this module supplies the facts and records the vote. Each
 //! reply is judged on arrival, because a round ignores the replies after its quorum and would miss the vote
 //! of a slow node.
+//!
+//! A refusal from a server that may not vote does not show a holder, because the keys can belong to a
+//! competitor's failing attempt.
+//!
+//! The restart guard judges a grant by the uptime of the connection that carried it, so a request that may
+//! have used another runtime's connection gets no vote on a new lock. With `max_ttl`, it can only renew an
+//! earlier vote, unless `unknown_uptime_votes` exempts the server.
 
 use std::time::{Duration, Instant};
 
