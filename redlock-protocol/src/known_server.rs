@@ -7,6 +7,9 @@
 //!
 //! A server's settings can change at any time, so the probe is repeated every 5 s. Probes are sent together
 //! with lock requests, so they usually cost no extra round trip, and an idle connection carries none.
+//!
+//! A Cluster is probed right after a reply, on that request's shard, so other calls in flight are judged by
+//! the previous answer.
 
 use std::{
     pin::pin,

@@ -7,6 +7,10 @@
 //!
 //! If a failover moves an address to a new primary, the old connection stays open until the old primary has
 //! answered the requests that were already sent to it.
+//!
+//! The link also reconnects after `READONLY`, `MASTERDOWN`, `NOAUTH` or an unknown error, and after 2 s of
+//! errors such as `LOADING`. If `READONLY` arrives during the delay between two connection attempts, the link
+//! keeps its connection.
 
 use std::{
     mem,
