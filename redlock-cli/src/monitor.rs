@@ -5,6 +5,9 @@
 //! After its first message that no quorum is available, a run that waits without a time limit prints another
 //! message when the cause changes or the quorum returns. With `--any` or `--permits`, it does not report the
 //! quorum's return until a name is free.
+//!
+//! A run with `--wait` prints that message too if the default restart guard is the cause, unless it has
+//! `--quiet`.
 
 use std::{
     collections::BTreeMap,

@@ -21,6 +21,9 @@
 //! reader set must last at least as long as its lock key. Otherwise a release could overlook the other
 //! readers.
 //!
+//! If a counter's key holds other data, the server does not vote. If the note's key does, the note is
+//! skipped. Other data at the `read-waits` key blocks new readers if it has an expiry.
+//!
 //! If you change a script, make the same change in its `_ONE` variant and in the core's `memory/execute.rs`,
 //! and add a check to `conformance` so that the two stay alike. Clients of all releases share servers, so
 //! what is stored must stay compatible.

@@ -1,6 +1,9 @@
 //! The `held` row, which measures the cost of keeping many locks alive: the memory per lock, and the CPU time
 //! needed to extend the locks. A worker process holds the locks, so that the other rows do not affect its
 //! memory usage. The `capacity` row measures how many locks one process can keep alive.
+//!
+//! CPU usage grows more slowly than the number of locks, because a busier client writes more requests in each
+//! batch.
 
 use std::{
     fs,

@@ -7,6 +7,10 @@
 //!
 //! A duplicate is harmless, because it carries the same lock token. An acquire request is not resent if the
 //! attempt's release has already been sent to that server, because resending would recreate the key.
+//!
+//! A resent release can find that its first copy has removed the keys. That gives a false `Lost` only if the
+//! server has also restarted or failed over since it last granted or extended the lock. `unlock` can also
+//! return `Lost` if the request that shortens the keys runs twice just before a `min_hold` ends.
 
 use crate::backend::BackendError;
 
