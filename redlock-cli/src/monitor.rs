@@ -6,8 +6,8 @@
 //! message when the cause changes or the quorum returns. With `--any` or `--permits`, it does not report the
 //! quorum's return until a name is free.
 //!
-//! A run with `--wait` prints that message too if the default restart guard is the cause, unless it has
-//! `--quiet`.
+//! A run with `--wait` reports a missing quorum too if the default restart guard is the cause, unless the run
+//! has `--quiet`.
 
 use std::{
     collections::BTreeMap,
