@@ -34,6 +34,9 @@ pub(crate) fn settings(url: &str) -> impl Iterator<Item = &'static str> {
     let uses_tls = ["rediss", "valkeys"].iter().any(|tls| scheme.eq_ignore_ascii_case(tls));
     let path = rest.split(['?', '#']).next().and_then(|rest| rest.split_once('/'));
     let has_database = path.is_some_and(|(_, database)| !database.trim_start_matches('0').is_empty());
-    let settings = [(uses_tls, "TLS"), (rest.contains('@'), "login"), (has_database, "database")];
+    let settings = [(uses_tls, "TLS"), (rest.contains('@'), "a login"), (has_database, DATABASE)];
     settings.into_iter().filter_map(|(is_set, name)| is_set.then_some(name))
 }
+
+/// The name that [`settings`] gives to a database other than 0.
+pub(crate) const DATABASE: &str = "a database";

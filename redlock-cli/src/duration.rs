@@ -28,8 +28,9 @@ fn explain(text: &str) -> &'static str {
     let whole = text.replace('.', "");
     let is_part = |part: &str| with_units(&format!("1{part}")).is_some();
     let mut units = whole.split(|letter: char| letter.is_ascii_digit()).skip(1).filter(|it| !it.is_empty());
-    if with_units(&whole).is_some() {
-        "only the last unit can have a fraction, and it must be hours or smaller; write 36h instead of 1.5d"
+    let has_valid_numbers = text.split(char::is_alphabetic).all(|number| number.matches('.').count() < 2);
+    if has_valid_numbers && with_units(&whole).is_some() {
+        "only the last part can have a fraction, and only for hours or smaller units; write 36h instead of 1.5d"
     } else if units.clone().count() > 1 && whole.trim().ends_with(char::is_alphabetic) && units.all(is_part) {
         "put larger units first, and use each unit once; write 1m30s instead of 30s1m"
     } else {
@@ -85,9 +86,9 @@ mod tests {
     #[test]
     fn misplaced_fraction_or_unit_is_named_as_the_cause() {
         for (texts, cause) in [
-            (&["1.5d", "0.5 weeks", "1.5h30m"][..], "only the last unit can have a fraction"),
+            (&["1.5d", "0.5 weeks", "1.5h30m"][..], "only the last part can have a fraction"),
             (&["30s 1m", "30s1m", "1m 1m", "1.5s 2 hours"], "put larger units first"),
-            (&["soon", "1 30s", "1h 30", "1m 2x", "-1.5d", "1h 2m 3"], "expected a duration"),
+            (&["soon", "1 30s", "1h 30", "1m 2x", "-1.5d", "1.2.3s", "1h 2m 3"], "expected a duration"),
         ] {
             for text in texts {
                 assert!(duration(text).is_err_and(|error| error.starts_with(cause)), "{text}");

@@ -12,7 +12,7 @@ use redlock_redis_rs::{
 #[cfg(feature = "tls")]
 use crate::tls::TlsFiles;
 use crate::{
-    address::{host_and_port, is_socket, is_url, scheme_and_address, settings},
+    address::{DATABASE, host_and_port, is_socket, is_url, scheme_and_address, settings},
     arguments,
     exit::{Failure, USAGE},
     output::Output,
@@ -110,11 +110,13 @@ fn check_bare_addresses(urls: &[&str]) -> Result<(), String> {
     for ((position, url), (other_position, other)) in
         entries().flat_map(|it| entries().map(move |other| (it, other)))
     {
-        let missing = settings(other).find(|setting| settings(url).all(|own| own != *setting));
+        let is_chosen =
+            |setting| settings(url).any(|own| own == setting) || setting == DATABASE && url.ends_with("/0");
+        let missing = settings(other).find(|setting| !is_chosen(*setting));
         if let Some(setting) = missing.filter(|_| !(url.contains("://") && other.contains("://"))) {
             return Err(format!(
-                "entry {position} lacks the {setting} that entry {other_position} has; write a whole URL for each \
-                 server, as in rediss://:password@a/2,rediss://:password@b/2"
+                "entry {other_position} has {setting}, but entry {position} does not; write a whole URL for \
+                 each server, as in rediss://:password@a/2,rediss://:password@b/2"
             ));
         }
     }
@@ -261,21 +263,26 @@ mod tests {
     #[test]
     fn bare_address_must_not_lack_the_settings_of_another_entry() {
         for (list, expected) in [
-            ("redis://a,b,c/2", "entry 1 lacks the database that entry 3 has"),
-            ("a,b,c/2", "entry 1 lacks the database that entry 3 has"),
-            ("redis://a,b/2", "entry 1 lacks the database that entry 2 has"),
-            ("redis://a/2,b", "entry 2 lacks the database that entry 1 has"),
-            ("redis://:secret@a,b:6380", "entry 2 lacks the login that entry 1 has"),
+            ("redis://a,b,c/2", "entry 3 has a database, but entry 1 does not"),
+            ("a,b,c/2", "entry 3 has a database, but entry 1 does not"),
+            ("redis://a,b/2", "entry 2 has a database, but entry 1 does not"),
+            ("redis://a/2,b", "entry 1 has a database, but entry 2 does not"),
+            ("redis://:secret@a,b:6380", "entry 1 has a login, but entry 2 does not"),
             #[cfg(feature = "tls")]
-            ("rediss://a,b,c", "entry 2 lacks the TLS that entry 1 has"),
+            ("rediss://a,b,c", "entry 1 has TLS, but entry 2 does not"),
         ] {
             for message in [error(Some(list), ""), error(None, list)].map(Option::unwrap_or_default) {
                 assert!(message.contains(expected) && !message.contains("secret"), "{list}: {message}");
             }
         }
-        for list in
-            ["redis://a,b,c", "a/2,b/2", "redis://a/0,b", "redis://a/1,redis://:secret@b", "unix:///1,b"]
-        {
+        for list in [
+            "redis://a,b,c",
+            "a/2,b/2",
+            "a/2,b/0",
+            "redis://a/0,b",
+            "redis://a/1,redis://:secret@b",
+            "unix:///1,b",
+        ] {
             assert_eq!(error(None, list), None, "{list}");
         }
     }

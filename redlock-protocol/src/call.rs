@@ -19,15 +19,14 @@ use std::{
 use redlock_core::{BackendError, Resources};
 
 use crate::{
-    client::{ClientConnection, LeadsTo},
+    client::ClientConnection,
     command::Command,
     denial::{is_hash_denied, retryable_denial},
-    error::classify,
+    eviction_probe,
     futures::{box_cold, within},
-    info::ServerAnswer,
     known_server::{now, probe_timeout},
     link::{Deadline, Link, NumberedReply},
-    reply::{Reply, Value},
+    reply::Reply,
 };
 
 /// The state that is needed to carry out one request on one node: the link, the deadline, and whether to
@@ -97,14 +96,20 @@ impl<'a, C: ClientConnection> Call<'a, C> {
                 self.within(self.deadline.remaining(), request).await
             }
         };
-        // A Cluster is probed only after a reply, so that a hung shard does not get a second command.
-        if let Some(keys) = self.needs_probe().filter(|_| self.link.leads_to != LeadsTo::Cluster) {
+        if let Some(keys) = self.needs_probe().filter(|_| self.link.identifies_server()) {
             return box_cold(self.with_probe(keys, request)).await;
         }
         let reply = request.await.map_err(|error| self.explain_error(error))?;
         // The link may have reconnected in the meantime, and the new connection may lead to another server.
         match self.needs_probe() {
-            Some(keys) => box_cold(self.with_probe(keys, ready(Ok(reply)))).await,
+            Some(keys) if self.link.identifies_server() => {
+                box_cold(self.with_probe(keys, ready(Ok(reply)))).await
+            }
+            Some(keys) => {
+                box_cold(eviction_probe::refresh(&self.link, keys, probe_timeout(self.deadline.remaining())))
+                    .await;
+                Ok(reply)
+            }
             None => Ok(reply),
         }
     }
@@ -154,31 +159,12 @@ impl<'a, C: ClientConnection> Call<'a, C> {
     ) -> Result<T, BackendError> {
         let link = &self.link;
         let probe = || async {
-            let timeout = probe_timeout(self.deadline.remaining());
-            if !link.identifies_server() {
-                return self.within(timeout, pin!(self.probe_eviction(keys))).await;
-            }
             let server = link.destination();
-            let (key, send) =
-                (server.probe_key(keys), |mut command| async move { self.exchange(&mut command).await });
-            self.within(timeout, pin!(server.probe(&key, now, || link.is_connected(), send))).await
+            let send = |mut command| async move { self.exchange(&mut command).await };
+            let probe = server.probe(keys, now, || link.is_connected(), send);
+            self.within(probe_timeout(self.deadline.remaining()), pin!(probe)).await
         };
         link.destination().run_with_probe(|| link.server(Arc::clone), probe, request).await
-    }
-
-    /// Asks a Cluster or a caller-managed connection whether its server evicts keys.
-    ///
-    /// The probe bypasses the link, so that neither an error nor an odd reply can replace the connection.
-    async fn probe_eviction(&self, keys: &Resources) -> Result<Option<ServerAnswer>, BackendError> {
-        let (sent_at, timeout) = (now(), self.deadline.timeout);
-        let Some((_, mut connection)) = self.link.open_connection(sent_at, |_| true) else {
-            return Err(self.link.timed_out(timeout));
-        };
-        match connection.send(C::pack(&Command::eviction_info(keys)), timeout).await? {
-            Value::Text(text) => Ok(Some(ServerAnswer::parse_eviction(&text, sent_at))),
-            Value::Error(text) => Err(classify(&text).into()),
-            _ => Ok(None),
-        }
     }
 
     /// Runs a request, and fails with a timeout error if it takes longer than `limit`.
@@ -232,7 +218,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::{Argument, Node, scripts::SERVER_INFO};
+    use crate::{Argument, Node, Value, scripts::SERVER_INFO};
 
     /// A connection to a fake server whose `run_id` is the given number.
     ///

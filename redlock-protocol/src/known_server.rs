@@ -17,7 +17,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_util::future::join;
+use futures_channel::oneshot::Receiver;
+use futures_util::{
+    FutureExt as _,
+    future::{Shared, join},
+};
 use redlock_core::{
     BackendError, BackendErrorKind, Resources,
     node::{LocalAddress, ServerInfo},
@@ -57,12 +61,13 @@ struct Known {
     scripts: Vec<&'static str>,
     /// The server's address, if the connection leads to the client's own machine.
     local_address: Option<LocalAddress>,
-    /// The key with which the server was identified. Later probes use the same key, because a sharding proxy
-    /// could route another key to another server, which would look like a failover.
-    probe_key: Option<Resources>,
+    /// Completes when the latest probe of `eviction_probe.rs` has ended.
+    eviction_probe: Option<Finished>,
     /// All successive connections of a link share this value, so that it survives a reconnection.
     unanswered: Arc<Mutex<Unanswered>>,
 }
+
+type Finished = Shared<Receiver<()>>;
 
 /// The probes that got no answer although the accompanying request succeeded, since the last answer.
 ///
@@ -140,10 +145,15 @@ impl Known {
                 return;
             }
         };
-        // A refused probe does not erase what the server has already reported on this connection. A missing
-        // permission does, because that report would never be refreshed.
+        // A refused probe does not erase what the server has already reported on this connection. A
+        // permission error does erase it, because the old report could never be refreshed.
         if !new.is_hidden || new.info.is_denied || self.answer.as_ref().is_none_or(|old| old.is_hidden) {
-            Arc::make_mut(&mut new.info).local_address = self.local_address;
+            let info = Arc::make_mut(&mut new.info);
+            info.local_address = self.local_address;
+            // A sharding proxy routes each probe by its keys, and another shard must not look like a failover.
+            if let Some(id) = self.answer.as_ref().and_then(|old| old.info.id.clone()) {
+                info.id = Some(id);
+            }
             self.answer = Some(new);
         }
         self.next_probe = self.next_probe.max(Some(sent + PROBE_INTERVAL));
@@ -239,13 +249,19 @@ impl KnownServer {
         }
     }
 
-    /// Returns the key for the next probe of a request for `keys`.
-    pub(crate) fn probe_key(&self, keys: &Resources) -> Resources {
-        let known = &mut *self.known();
-        if known.answer.as_ref().is_none_or(|answer| answer.info.id.is_none()) {
-            known.probe_key = keys.iter().next().map(Resources::from);
+    /// Returns the end of the running eviction probe. If none is running, registers `new` and returns it with
+    /// `true`, and the caller must start that probe.
+    pub(crate) fn join_eviction_probe(&self, new: Finished) -> (Finished, bool) {
+        let latest = &mut self.known().eviction_probe;
+        match latest.clone().filter(|running| running.clone().now_or_never().is_none()) {
+            Some(running) => (running, false),
+            None => (latest.insert(new).clone(), true),
         }
-        known.probe_key.clone().unwrap_or_else(|| keys.clone())
+    }
+
+    /// Records the result of an eviction probe. A failure leaves the last answer in force until the next probe.
+    pub(crate) fn record_eviction_probe(&self, answer: Option<ServerAnswer>) {
+        self.known().record_probe(now(), Ok(answer));
     }
 
     /// Sends a probe through `send`, and returns what the server reports about itself.
@@ -374,7 +390,8 @@ pub(crate) fn now() -> Instant {
 
 /// The minimum time between the probes that accompany requests on one connection.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of consecutive unanswered probes after which the uptime no longer counts as pending.
+/// The number of consecutive unanswered probes after which the uptime no longer counts as pending, and
+/// probing backs off.
 const MAX_UNANSWERED: u32 = 3;
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ mod command;
 mod denial;
 mod dialect;
 mod error;
+mod eviction_probe;
 mod futures;
 #[cfg(fuzzing)]
 pub mod fuzzing;

@@ -124,7 +124,7 @@ pub enum NodeOutcome {
 }
 
 impl NodeOutcome {
-    /// Describes the outcome of a request, which `needed_own_keys` unless it was for a new lock.
+    /// Describes the outcome in a message. Pass `true` for an extension or a transfer.
     #[doc(hidden)]
     #[must_use]
     pub fn describe(&self, needed_own_keys: bool) -> String {

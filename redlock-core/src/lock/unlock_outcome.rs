@@ -31,8 +31,8 @@ pub enum UnlockOutcome {
     /// its keys. One faulty server can cause this outcome.
     ///
     /// You no longer hold the lock. The library retries the release in the background, until the release
-    /// succeeds or the keys have expired. If a task of `using` still has a [`Lease`](crate::Lease), the
-    /// release begins only when the last clone is dropped.
+    /// succeeds or the keys have expired. The exception is `with_outcome` while a task still has a
+    /// [`Lease`](crate::Lease): the lock is then released when the last clone is dropped.
     #[non_exhaustive]
     Unconfirmed {
         /// An [`Error::NoQuorum`] or an [`Error::Rejected`], which lists the servers' replies.

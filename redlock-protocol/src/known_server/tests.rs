@@ -345,12 +345,12 @@ async fn only_a_permission_error_marks_the_server_as_denied() {
 }
 
 #[test]
-fn identified_server_is_always_probed_with_the_same_key() {
+fn server_keeps_its_first_id_for_as_long_as_the_connection_lasts() {
     let server = KnownServer::default();
-    assert_eq!(server.probe_key(&["forbidden", "b"].into()), "forbidden".into());
-    assert_eq!(server.probe_key(&"first".into()), "first".into());
-    server.known().record_probe(now(), Ok(Some(answer_with_id(ID))));
-    assert_eq!(server.probe_key(&"other shard".into()), "first".into());
+    for id in [ID, &ID.replace('0', "1")] {
+        server.known().record_probe(now(), Ok(Some(answer_with_id(id))));
+        assert_eq!(server.info().unwrap().id.as_deref(), Some(ID));
+    }
 }
 
 #[test]
