@@ -3,6 +3,9 @@
 //! Several readers can hold a lock at the same time, so a reader passes the turn on before its attempt
 //! instead of after its release. [`ReaderBatch`] limits how many such attempts are in flight. It does not
 //! know which readers hold the lock, or whether a writer is waiting.
+//!
+//! While a writer holds the lock, only one reader per lock manager asks the servers, and the others queue
+//! behind it. Waiting readers therefore add little load.
 
 use std::time::Instant;
 

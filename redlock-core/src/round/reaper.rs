@@ -4,6 +4,9 @@
 //! A reaper is spawned when a release is added to the node's cleanup queue, and exits when the queue is
 //! empty. While the node keeps failing, the reaper sends one release at a time and backs off exponentially.
 //! Once the node replies, the reaper sends growing batches, because an outage can leave many releases.
+//!
+//! A release that the node refuses, for example because of the credentials, is retried once a second until
+//! the keys have expired.
 
 use std::{future::poll_fn, slice, sync::Arc, time::Duration};
 
