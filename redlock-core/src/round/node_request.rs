@@ -80,27 +80,11 @@ impl<'a> NodeRequest<'a> {
             start: Moment::now(&*node.settings.runtime),
             in_flight: node.begin_request(),
         });
-        let (mut admitted, mut unknown) = (Ok(()), None);
         let polled = catch_unwind(AssertUnwindSafe(|| {
-            let unanswered = started.resends.unanswered();
-            let call = started.call.get_or_insert_with(|| request.call(node, unanswered.is_some()));
-            let mut polled = call.poll(node, cx);
-            if let Poll::Ready(reply) = &mut polled {
+            let is_resent = started.resends.unanswered().is_some();
+            let polled = started.call.get_or_insert_with(|| request.call(node, is_resent)).poll(node, cx);
+            if polled.is_ready() {
                 started.call = None;
-                match (&reply.outcome, unanswered) {
-                    (NodeOutcome::NotHeld | NodeOutcome::Refused, Some(error))
-                        if sent.may_have_removed_the_keys(request, node) =>
-                    {
-                        unknown =
-                            Some(BackendError::new(error.kind(), GONE_AFTER_RECONNECTING).caused_by(error));
-                    }
-                    (NodeOutcome::Granted | NodeOutcome::Refused, _) => {
-                        admitted = sent.admit(request, node, reply);
-                    }
-                    // The server behind any other reply to a release is not identified, which saves 2% of a
-                    // lock's instructions.
-                    _ => {}
-                }
             }
             polled
         }));
@@ -115,9 +99,11 @@ impl<'a> NodeRequest<'a> {
         {
             return self.poll(round_sent, cx);
         }
-        if let Some(error) = unknown {
-            reply = node.failed(error);
-        }
+        let admitted = catch_unwind(AssertUnwindSafe(|| started.judge(&mut reply, *sent, request, node)));
+        let admitted = admitted.unwrap_or_else(|panic| {
+            reply = node.failed(BackendError::panicked(&*panic));
+            Ok(())
+        });
         // Record the grant in the ledger even if it does not count as a vote, because the keys must be
         // released.
         let mut finished = self.finish(reply);
@@ -163,6 +149,36 @@ impl<'a> NodeRequest<'a> {
         let was_interrupted = (needs_release || needs_shortening)
             && started.as_ref().is_some_and(|started| started.in_flight.origin.has_ended());
         Finished { reply, needs_release, was_interrupted }
+    }
+}
+
+impl Started<'_> {
+    /// Checks whether the backend's final `reply` counts as a vote, and turns it into a failure if a resend
+    /// has made it meaningless.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the node cannot vote.
+    fn judge(
+        &self,
+        reply: &mut NodeReply,
+        sent: Sent,
+        request: &Request,
+        node: &Node,
+    ) -> Result<(), BackendError> {
+        match (&reply.outcome, self.resends.unanswered()) {
+            (NodeOutcome::NotHeld | NodeOutcome::Refused, Some(error))
+                if sent.may_have_removed_the_keys(request, node) =>
+            {
+                *reply =
+                    node.failed(BackendError::new(error.kind(), GONE_AFTER_RECONNECTING).caused_by(error));
+                Ok(())
+            }
+            (NodeOutcome::Granted | NodeOutcome::Refused, _) => sent.admit(request, node, reply),
+            // The server behind any other reply to a release is not identified, which saves 2% of a lock's
+            // instructions.
+            _ => Ok(()),
+        }
     }
 }
 
