@@ -27,8 +27,9 @@ pub(crate) async fn refresh<C: ClientConnection>(link: &Arc<Link<C>>, keys: &Res
     if is_new {
         let (link, keys, timer) = (link.clone(), keys.clone(), runtime.clone());
         runtime.spawn(Box::pin(async move {
+            let sent = now();
             let answer = within(&*timer, TIMEOUT, pin!(ask(&link, &keys))).await;
-            server.record_eviction_probe(answer.flatten());
+            server.record_eviction_probe(sent, answer.flatten());
             let _ = finish.send(());
         }));
     }

@@ -259,9 +259,10 @@ impl KnownServer {
         }
     }
 
-    /// Records the result of an eviction probe. A failure leaves the last answer in force until the next probe.
-    pub(crate) fn record_eviction_probe(&self, answer: Option<ServerAnswer>) {
-        self.known().record_probe(now(), Ok(answer));
+    /// Records the result of an eviction probe that was `sent` at this time. A failure leaves the last answer
+    /// in force until the next probe.
+    pub(crate) fn record_eviction_probe(&self, sent: Instant, answer: Option<ServerAnswer>) {
+        self.known().record_probe(sent, Ok(answer));
     }
 
     /// Sends a probe through `send`, and returns what the server reports about itself.

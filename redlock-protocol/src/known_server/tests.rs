@@ -353,6 +353,14 @@ fn server_keeps_its_first_id_for_as_long_as_the_connection_lasts() {
     }
 }
 
+/// A runtime that is not running can read the answer long after the server has sent it.
+#[test]
+fn eviction_probe_is_due_again_5_s_after_it_was_sent() {
+    let (server, sent) = (KnownServer::default(), now() - PROBE_INTERVAL);
+    server.record_eviction_probe(sent, Some(ServerAnswer::parse_eviction(b"maxmemory:0", now())));
+    assert!(server.needs_no_probe(sent) && !server.needs_no_probe(now()));
+}
+
 #[test]
 fn error_for_an_unknown_uptime_advises_a_permission_only_if_it_is_missing() {
     let reports = |text: &str| ServerAnswer::parse(text.as_bytes(), now(), now());

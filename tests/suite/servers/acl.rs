@@ -113,7 +113,7 @@ async fn user_without_scripts_can_lock_if_the_server_has_native_commands() {
     let servers = Server::start_some(3);
     let removal = servers[0].native_release_command();
     let allowed = removal.map(|removal| format!("+{removal}"));
-    let allowed: Vec<_> = allowed.iter().map(String::as_str).chain(["+set"]).collect();
+    let allowed: Vec<_> = allowed.iter().map(String::as_str).chain(["+set", "+info"]).collect();
     servers.iter().for_each(|server| allow(server, &allowed));
     let redlock = Redlock::builder(TokioRuntime::current()).nodes(servers.iter().map(node)).build().unwrap();
     for _ in 0..2 {

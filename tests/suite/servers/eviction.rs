@@ -102,7 +102,7 @@ async fn all_kinds(server: &Server, cluster: &Cluster) -> Vec<Redlock> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn first_attempt_after_a_pause_notices_eviction_on_every_kind_of_connection() {
+async fn first_attempt_after_a_pause_notices_eviction_on_a_server_a_cluster_or_a_callers_connection() {
     let (server, cluster) = (Server::start(), Cluster::start_stable(1));
     let (servers, connected) =
         (|| cluster.servers.iter().chain([&server]), all_kinds(&server, &cluster).await);
