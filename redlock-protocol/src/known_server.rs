@@ -259,8 +259,8 @@ impl KnownServer {
         }
     }
 
-    /// Records the result of an eviction probe that was `sent` at this time. A failure leaves the last answer
-    /// in force until the next probe.
+    /// Records the result of an eviction probe. The next probe is due 5 s after `sent`, and a failure leaves
+    /// the last answer in force until then.
     pub(crate) fn record_eviction_probe(&self, sent: Instant, answer: Option<ServerAnswer>) {
         self.known().record_probe(sent, Ok(answer));
     }
