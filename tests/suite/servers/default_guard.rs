@@ -100,6 +100,8 @@ async fn new_manager_gets_no_held_lock_after_every_server_has_crashed(
     let mut servers: Vec<_> = (0..count).map(|_| start(&[])).collect();
     let holder = adapter.manager(&servers).node_timeout(SOON).trust_restarted_servers().build().unwrap();
     let held = holder.lock("x", TTL).await.unwrap();
+    // A request that is still in flight would be sent again after the restart, and store the key.
+    assert!(eventually(SOON, || servers.iter().all(|server| server.get("x").is_some())).await);
     servers.iter_mut().for_each(Server::restart_empty);
     assert_waits(&new_manager(adapter, servers.iter().map(Server::url)), "has just started").await;
     assert!(held.is_valid());
