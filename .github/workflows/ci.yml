@@ -5,25 +5,20 @@ on:
 permissions:
   contents: read
 env:
-  # Jobs that deny warnings use this version, because every release of Rust can add warnings.
-  PINNED_RUST: 1.95.0
+  # Jobs that deny warnings use this version, because every release of Rust can add warnings. It is also the minimum
+  # supported version (`rust-version` in Cargo.toml).
+  PINNED_RUST: 1.100.1
 jobs:
   ci:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with: { node-version: 26 }
       - run: rustup toolchain install "$PINNED_RUST" --profile minimal --component clippy,rustfmt && rustup default "$PINNED_RUST"
       # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
       - run: sudo env "PATH=$PATH" "HOME=$HOME" "CI=$CI" .ci/run
-  # Checks that the workspace compiles with the minimum supported Rust version (`rust-version` in Cargo.toml).
-  msrv:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.88 --profile minimal
-      - run: cargo +1.88 check --workspace --all-features --locked
   # Runs the tests on the newest stable Rust, without root privileges. `CI` is cleared so that `tests/run` skips the
   # tests that need root instead of failing.
   user:
@@ -31,6 +26,8 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with: { node-version: 26 }
       - run: rustup toolchain install stable --profile minimal
       - run: tests/run
         env: { CI: "" }
@@ -69,5 +66,5 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal
-      - run: cargo install cargo-deny --version 0.20.2 --locked --debug
+      - run: cargo install cargo-deny --version 0.22.3 --locked --debug
       - run: cargo deny --locked check

@@ -149,10 +149,9 @@ fn update_keys<T>(
     change: impl FnOnce(&mut Keys, u64) -> T,
 ) -> io::Result<Option<T>> {
     let (file, new_file) = (directory.join("keys"), directory.join("keys.new"));
-    // Closing the file releases the file lock. With Rust 1.89 or newer, you can use `File::lock` instead of
-    // the `fs4` crate. Windows cannot lock a file that is open only for appending.
+    // Closing the file releases the file lock. Windows cannot lock a file that is open only for appending.
     let lock = File::options().create(true).read(true).append(true).open(directory.join("lock"))?;
-    fs4::FileExt::lock(&lock)?;
+    lock.lock()?;
     if is_abandoned() {
         return Ok(None);
     }

@@ -66,7 +66,7 @@ async fn queued_request_is_skipped_after_a_drop() {
     let directory = tempfile::tempdir().unwrap();
     let (node, name) = (LockDirectory::open(directory.path()), Resources::from("key"));
     let file_lock = lock_file(directory.path());
-    fs4::FileExt::lock(&file_lock).unwrap();
+    file_lock.lock().unwrap();
     let first = token("a");
     let request = node.acquire(Acquire::new(&name, &first, MINUTE, MINUTE));
     tokio::time::timeout(Duration::from_millis(10), request).await.unwrap_err();
@@ -81,7 +81,7 @@ fn queued_request_outlives_the_runtime_that_started_it() {
     let directory = tempfile::tempdir().unwrap();
     let (node, name, token) = (LockDirectory::open(directory.path()), Resources::from("key"), token("a"));
     let file_lock = lock_file(directory.path());
-    fs4::FileExt::lock(&file_lock).unwrap();
+    file_lock.lock().unwrap();
     let mut request = node.acquire(Acquire::new(&name, &token, MINUTE, MINUTE));
     for _ in 0..2 {
         let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -173,7 +173,7 @@ impl FaultyDirectory {
 impl NodeControl for FaultyDirectory {
     async fn stop(&self) -> FaultOutcome {
         let lock = lock_file(&self.path());
-        fs4::FileExt::lock(&lock).unwrap();
+        lock.lock().unwrap();
         *self.file_lock.lock().unwrap() = Some(lock);
         FaultOutcome::Done
     }

@@ -95,7 +95,7 @@ impl<'a> Command<'a> {
     /// with [`Reply::vote`].
     pub(crate) fn acquire(request: &Acquire<'a>) -> Self {
         let script = pick_script(request.resources, &scripts::ACQUIRE_ONE, &scripts::ACQUIRE);
-        let restore_flag = Some(text_arg(scripts::RESTORE_FLAG)).filter(|_| request.shared && request.again);
+        let restore_flag = (request.shared && request.again).then(|| text_arg(scripts::RESTORE_FLAG));
         let arguments = [Some(token_arg(request.token)), Some(millis_arg(request.ttl)), restore_flag];
         let side_keys = &[SideKind::Readers, SideKind::HoldBack];
         Self::eval(script, request.resources, arguments).or_shared(

@@ -9,7 +9,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
 };
 
-use futures_util::{FutureExt as _, future::join_all};
+use futures_util::future::join_all;
 use tokio::task::yield_now;
 
 use super::*;

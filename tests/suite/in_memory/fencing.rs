@@ -454,7 +454,7 @@ fn attempt_stops_raising_counters_that_keep_growing() {
         let (nodes, runtime) = (harness.nodes.clone(), harness.runtime.clone());
         nodes.iter().for_each(|node| node.delay_replies(ms(10)));
         harness.runtime.spawn(Box::pin(async move {
-            for step in 1.. {
+            for step in 1..u64::MAX {
                 runtime.sleep(ms(3)).await;
                 nodes.iter().for_each(|node| node.set_counter("x", non_zero(AHEAD + 10 * step)));
             }

@@ -201,8 +201,7 @@ impl PanicFixture {
             Interceptor::new(node.clone(), move |verb, request| {
                 let Some(point) = point.filter(|point| point.verb == verb) else { return request };
                 let decrement = |count: usize| count.checked_sub(1);
-                #[allow(deprecated, reason = "its successor, `try_update`, needs Rust 1.95")]
-                if remaining_panics.fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_err() {
+                if remaining_panics.try_update(Ordering::Relaxed, Ordering::Relaxed, decrement).is_err() {
                     return request;
                 }
                 let panicked = panicked.clone();

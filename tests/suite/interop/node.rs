@@ -193,5 +193,5 @@ version!(v4, 4, "LockError");
 version!(v5, 5, "ExecutionError");
 
 const INSTALL_HINT: &str =
-    "these tests need Node.js 18 or newer, and `npm ci` in tests/interop, as `./tests/run` does";
+    "these tests need Node.js 26 or newer, and `npm ci` in tests/interop, as `./tests/run` does";
 const DRIVER_TIMEOUT: Duration = Duration::from_secs(60);
