@@ -184,8 +184,8 @@ fn comment_hides_address(line: &str) -> bool {
         && comment.any(|word| !word.starts_with('#') && is_address(word));
     let rest: Vec<_> = words(line).skip(before).collect();
     let has_own_comment =
-        |pair: &[&str]| !pair[0].starts_with('#') && is_address(pair[0]) && pair[1].starts_with('#');
-    before > 0 && (follows_disabled_node || rest.windows(2).any(has_own_comment))
+        |[word, next]: &[&str; 2]| !word.starts_with('#') && is_address(word) && next.starts_with('#');
+    before > 0 && (follows_disabled_node || rest.array_windows().any(has_own_comment))
 }
 
 /// Opens a single entry, which is either a URL or a `host:port` address.

@@ -119,8 +119,8 @@ impl Resources {
         }
         let mut sorted: Vec<&str> = self.iter().collect();
         sorted.sort_unstable();
-        match sorted.windows(2).find(|pair| pair[0] == pair[1]) {
-            Some(pair) => Err(InvalidRequest::DuplicateResource { name: pair[0].to_owned() }),
+        match sorted.array_windows().find(|[name, next]| name == next) {
+            Some(&[name, _]) => Err(InvalidRequest::DuplicateResource { name: name.to_owned() }),
             None => Ok(()),
         }
     }

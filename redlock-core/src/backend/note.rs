@@ -51,8 +51,7 @@ impl Note {
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
         let mut text = text.into();
-        let end = (0..=Self::MAX_LEN.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
-        text.truncate(end.unwrap_or(0));
+        text.truncate(text.floor_char_boundary(Self::MAX_LEN));
         Self(Arc::new(text))
     }
 
