@@ -154,7 +154,8 @@ impl<'a> NodeRequest<'a> {
 
 impl Started<'_> {
     /// Checks whether the backend's final `reply` counts as a vote. If the keys are gone, and an earlier
-    /// send of the same request may have removed them, replaces `reply` with a failure and returns `Ok`.
+    /// send of the same request may have removed them, this method replaces `reply` with a failure and
+    /// returns `Ok`.
     ///
     /// # Errors
     ///

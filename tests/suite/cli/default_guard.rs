@@ -92,7 +92,7 @@ fn run_that_starts_after_a_crash_does_not_overlap_the_holder(
 
 #[test]
 fn new_server_elsewhere_with_an_append_only_file_works_silently_if_it_is_the_only_server() {
-    // Creating a command line can build the binary, which can take longer than new servers have to wait.
+    // Build the binary first, because the build can outlast the restart guard's wait of 30 s.
     drop(CommandLine::without_nodes(""));
     let servers = [(); 3].map(|()| Server::start_elsewhere(&["--appendonly", "yes"]));
     for options in ["", "--wait 1m "] {
