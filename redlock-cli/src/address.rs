@@ -14,6 +14,13 @@ pub(crate) fn is_socket(word: &str) -> bool {
     word.split_once("://").is_some_and(|(scheme, path)| scheme.ends_with("unix") && path.starts_with('/'))
 }
 
+/// Returns whether `word` has a number in place of a `host:port` address. The system would take that number
+/// for an IPv4 address.
+pub(crate) fn is_bare_number(word: &str) -> bool {
+    let number = word.trim().split('/').next().unwrap_or_default();
+    !number.is_empty() && number.bytes().all(|byte| byte.is_ascii_digit())
+}
+
 /// Splits a URL or a `host:port` address into its host and its port, without validating it.
 pub(crate) fn host_and_port(url: &str) -> (&str, Option<u16>) {
     let (_, address) = scheme_and_address(url);

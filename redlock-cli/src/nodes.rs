@@ -12,7 +12,7 @@ use redlock_redis_rs::{
 #[cfg(feature = "tls")]
 use crate::tls::TlsFiles;
 use crate::{
-    address::{DATABASE, host_and_port, is_socket, is_url, scheme_and_address, settings},
+    address::{DATABASE, host_and_port, is_bare_number, is_socket, is_url, scheme_and_address, settings},
     arguments,
     exit::{Failure, USAGE},
     output::Output,
@@ -77,6 +77,9 @@ pub(crate) fn open_list(
             |error: &str| Failure::new(USAGE, format!("{source}: entry {}: {error}{hint}", position + 1));
         if url.starts_with(['"', '\'']) {
             return Err(Failure::new(USAGE, format!("{source}: entry {}: {QUOTED_MESSAGE}", position + 1)));
+        }
+        if is_bare_number(url) {
+            return Err(invalid_entry(BARE_NUMBER_MESSAGE));
         }
         match open_one(url, &open) {
             Err(OpenError::Url(InvalidUrl::SeveralServers)) => {
@@ -224,6 +227,8 @@ const NODES_VARIABLE: &str = "REDLOCK_NODES";
 /// Some editors write this character at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const INVALID_HOST_MESSAGE: &str = "the address contains invalid characters or brackets";
+const BARE_NUMBER_MESSAGE: &str =
+    "the entry is only a number; write the host before each port, as in a:7001,a:7002";
 const SPACE_IN_SOCKET_MESSAGE: &str =
     "the URL contains a space, which must be written as %20 in a socket path";
 /// The hint that is appended to an error if the entry may be the second half of a socket path.
@@ -284,6 +289,29 @@ mod tests {
             "unix:///1,b",
         ] {
             assert_eq!(error(None, list), None, "{list}");
+        }
+    }
+
+    #[test]
+    fn bare_number_is_not_taken_for_a_host() {
+        for (list, entry) in
+            [("a:7001,7002", 2), ("redis://a:7001,7002,7003", 2), ("6379", 1), ("a/2,7002/2", 2)]
+        {
+            for message in [error(Some(list), ""), error(None, list)].map(Option::unwrap_or_default) {
+                assert!(
+                    message.contains(&format!("entry {entry}: {BARE_NUMBER_MESSAGE}")),
+                    "{list}: {message}"
+                );
+            }
+        }
+        assert_eq!(error(None, "10.0.0.1,1a,7001a:7002"), None);
+    }
+
+    #[test]
+    fn wildcard_address_gets_a_hint_at_the_loopback_address() {
+        for list in ["redis://0.0.0.0", "0.0.0.0:6379", "redis://:secret@[::]:6379"] {
+            let message = error(Some(list), "").unwrap_or_default();
+            assert!(message.contains("use 127.0.0.1") && !message.contains("secret"), "{list}: {message}");
         }
     }
 

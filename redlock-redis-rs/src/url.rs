@@ -41,6 +41,13 @@ fn parse(url: &str, schemes: &[Scheme]) -> Result<ConnectionInfo, OpenError> {
                     .to_owned(),
             );
         }
+        if summary.contains("wildcard") {
+            return OpenError::Client(
+                "a server can listen on 0.0.0.0 or ::, but a client cannot connect to that address; use \
+                 127.0.0.1 for a server on this machine"
+                    .to_owned(),
+            );
+        }
         OpenError::Client(format!("redis-rs does not accept the URL: {summary}"))
     })
 }
