@@ -22,7 +22,7 @@ use std::{
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, KeyState, LockBackend, NodeOutcome, NodeReply, RedisBackend, Redlock,
     RedlockBuilder, Token, TokioRuntime,
-    admission::{Admission, Voter, group_replies},
+    admission::{Admission, NewLock, Voter, group_replies},
     async_trait,
     node::{
         Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Inspect, Raise,
@@ -48,7 +48,7 @@ pub(crate) fn monitored(
     let monitor = Arc::new(NodeMonitor {
         output: output.clone(),
         admission,
-        key_ttl: ttl.max(arguments.at_least.unwrap_or_default()),
+        lock: NewLock { ttl, key_ttl: ttl.max(arguments.at_least.unwrap_or_default()), is_kept_alive: true },
         reports_guard: arguments.waits() && !arguments.quiet && admission.has_default_guard(),
         reports_quorum: AtomicBool::new(false),
         state: Mutex::new(State {
@@ -82,8 +82,8 @@ pub(crate) struct NodeMonitor {
     output: Output,
     /// The rules that decide which servers may vote.
     admission: Admission,
-    /// The TTL of the lock's keys, which `--at-least` can raise above `--ttl`.
-    key_ttl: Duration,
+    /// The run's lock as the restart guard sees it.
+    lock: NewLock,
     /// Whether to report a wait for restarted servers even if `reports_quorum` is off. A user who has not
     /// asked for `--max-ttl` does not expect such a wait.
     reports_guard: bool,
@@ -271,8 +271,8 @@ impl MonitoredNode {
 
     /// Tells the monitor whether the server may vote. It has just replied to a request that was `sent` then.
     fn observe_server(&self, sent: Instant) {
-        let NodeMonitor { admission, key_ttl, .. } = *self.monitor;
-        let standing = Standing::of(&self.node, &self.voter, admission, key_ttl, sent);
+        let NodeMonitor { admission, lock, .. } = *self.monitor;
+        let standing = Standing::of(&self.node, &self.voter, admission, lock, sent);
         self.monitor.record_standing(self.position, &standing);
     }
 }

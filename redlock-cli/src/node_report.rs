@@ -24,6 +24,8 @@ pub(crate) struct Facts {
     pub(crate) uptime: Result<Duration, BackendError>,
     /// Whether the admission rules would let the server vote for a run with the default TTL.
     pub(crate) standing: Standing,
+    /// How much longer the restart guard would make the server wait for a plain lock with a TTL of an hour.
+    pub(crate) longest_wait: Option<Duration>,
     pub(crate) skew: Option<Skew>,
     /// The name of an earlier node in the list that points to the same server, if there is one.
     pub(crate) same_as: Option<String>,
@@ -95,7 +97,14 @@ impl NodeReport {
         if facts.answered.is_ok() {
             let risks = facts.server.iter().flat_map(|server| server.risks());
             let risks = risks.filter(|risk| max_ttl.is_none() || *risk != ServerRisk::ForgetsAtRestart);
-            warnings.extend(risks.map(|risk| risk.to_string()));
+            warnings.extend(risks.map(|risk| match (&risk, facts.longest_wait) {
+                (ServerRisk::ForgetsAtRestart, Some(wait)) => format!(
+                    "{risk}; the server has started recently, so a call to `lock` with a TTL of an hour would \
+                     wait for another {}",
+                    readable(wait)
+                ),
+                _ => risk.to_string(),
+            }));
             if facts.server.as_ref().is_none_or(|server| server.role.is_none()) {
                 warnings.push("cannot determine the server's role; grant +info to the Redis user".to_owned());
             }
@@ -241,6 +250,7 @@ mod tests {
             server: Some(Arc::new(server)),
             uptime: Ok(Duration::from_secs(3_600)),
             standing: Standing::default(),
+            longest_wait: None,
             skew: Some(Skew { ahead: -1.25, bound: 0.5 }),
             same_as: None,
         }

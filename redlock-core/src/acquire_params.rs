@@ -12,6 +12,7 @@ use crate::{
     round::{claim::Claim, nodes::Nodes},
     rules::{
         drift::Ttl,
+        restarts::length::NewLock,
         retry::{RetryOptions, RetryPolicy},
     },
     validation_error::InvalidRequest,
@@ -32,6 +33,8 @@ pub(crate) struct Options {
     pub(crate) invalid_names: Option<Box<InvalidRequest>>,
     /// Whether the call wants a shared (read) lock instead of an exclusive lock.
     pub(crate) shared: bool,
+    /// Whether the lock is certain to be kept alive, as it is by `using`.
+    pub(crate) is_kept_alive: bool,
 }
 
 impl Options {
@@ -72,6 +75,7 @@ pub(crate) struct AcquireParams {
     /// Whether the call acquires any one of its names instead of all of them.
     pub(crate) any: bool,
     pub(crate) shared: bool,
+    is_kept_alive: bool,
     pub(crate) note: Option<Note>,
     pub(crate) retry: RetryPolicy,
 }
@@ -99,6 +103,7 @@ impl AcquireParams {
             fenced: options.fenced && !options.shared,
             any: options.any,
             shared: options.shared,
+            is_kept_alive: options.is_kept_alive,
             note: options.note.clone(),
             retry: options.retry.resolve(&nodes.settings().retry),
         })
@@ -112,6 +117,12 @@ impl AcquireParams {
 
     /// Creates the claim for a new attempt: the `keys` to write, together with a fresh lock token.
     pub(crate) fn claim(&self, nodes: &Nodes, keys: &Resources) -> Arc<Claim> {
-        nodes.claim(keys.clone(), self.key_ttl, self.note.clone(), self.shared)
+        let claim = nodes.claim(keys.clone(), self.key_ttl, self.note.clone(), self.shared);
+        Arc::new(Claim { lock: self.new_lock(), ..claim })
+    }
+
+    /// Describes the lock for the restart guard.
+    pub(crate) fn new_lock(&self) -> NewLock {
+        NewLock { ttl: self.ttl.get(), key_ttl: self.key_ttl.get(), is_kept_alive: self.is_kept_alive }
     }
 }

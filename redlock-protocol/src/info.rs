@@ -69,6 +69,7 @@ impl ServerAnswer {
         info.eviction_policy = printable("maxmemory_policy");
         info.max_memory = field("maxmemory").and_then(|bytes| bytes.parse().ok());
         info.is_persistent = field("aof_enabled").map(|enabled| enabled != "0");
+        info.may_have_late_file = has_rewritten_file(field);
         info.started_from = parse_started_from(field);
         info.clock = clock.map(|micros| ServerClock::new(Duration::from_micros(micros), asked, answered));
         let seconds = field("uptime_in_seconds").and_then(|seconds| seconds.parse::<i64>().ok());
@@ -144,6 +145,19 @@ fn is_run_id(text: &str) -> bool {
 /// such as `active-replica`, because they can lose writes just as a replica can.
 fn parse_role(text: &str) -> ServerRole {
     if matches!(text, "master" | "primary") { ServerRole::Primary } else { ServerRole::Replica }
+}
+
+/// Returns whether the server has rewritten its append-only file since it started, or is about to.
+///
+/// `CONFIG SET appendonly yes` creates the file through a rewrite, and `INFO` cannot tell that rewrite from
+/// any other.
+fn has_rewritten_file<'a>(field: impl Fn(&str) -> Option<&'a str>) -> bool {
+    let at_start = [
+        ("aof_last_rewrite_time_sec", "-1"),
+        ("aof_rewrite_in_progress", "0"),
+        ("aof_rewrite_scheduled", "0"),
+    ];
+    at_start.into_iter().any(|(name, initial)| field(name).is_some_and(|value| value != initial))
 }
 
 /// Works out from the `INFO` fields which data the server loaded when it started.
@@ -240,6 +254,18 @@ mod tests {
             );
             assert_eq!(parse(&reply).info.started_from, expected, "{case}");
         }
+    }
+
+    #[test]
+    fn file_may_be_late_once_a_rewrite_is_scheduled_running_or_finished() {
+        let is_late = |[scheduled, running, time]: [i8; 3]| {
+            let reply = format!(
+                "aof_rewrite_scheduled:{scheduled}\naof_rewrite_in_progress:{running}\n\
+                 aof_last_rewrite_time_sec:{time}"
+            );
+            parse(&reply).info.may_have_late_file
+        };
+        assert_eq!([[0, 0, -1], [1, 0, -1], [0, 1, -1], [0, 0, 0]].map(is_late), [false, true, true, true]);
     }
 
     #[test]

@@ -734,8 +734,8 @@ if may_ask ~= false then
   add('server', {'run_id', 'uptime_in_seconds', 'redis_version', 'valkey_version', 'server_time_usec'})
   add('replication', {'role', 'master_replid2'})
   add('memory', {'maxmemory', 'maxmemory_policy'})
-  add('persistence', {'aof_enabled', 'aof_base_size', 'aof_last_rewrite_time_sec',
-    'rdb_last_load_keys_loaded', 'rdb_last_load_keys_expired'})
+  add('persistence', {'aof_enabled', 'aof_base_size', 'aof_last_rewrite_time_sec', 'aof_rewrite_in_progress',
+    'aof_rewrite_scheduled', 'rdb_last_load_keys_loaded', 'rdb_last_load_keys_expired'})
   add('stats', {'total_net_repl_input_bytes'})
 end
 if reply == '' then reply = refused end

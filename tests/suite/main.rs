@@ -169,6 +169,7 @@ mod in_memory {
     mod limits;
     mod lock_any;
     mod locking;
+    mod long_locks;
     mod max_attempts;
     mod memory_backend;
     mod min_hold;

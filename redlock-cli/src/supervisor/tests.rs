@@ -1,5 +1,6 @@
 //! Tests whether the supervisor waits for a request to stop after the command has exited. The test polls the
 //! supervisor by hand, so the order of the exit and the signal does not depend on the machine's speed.
+//! Another test checks the deadline for SIGKILL after a loss.
 
 use std::{ffi::OsString, os::unix::process::CommandExt, pin::pin, process::Stdio};
 
@@ -122,4 +123,21 @@ async fn request_to_stop_is_awaited_only_if_the_command_exits_by_itself_and_leav
     assert_eq!(reaction("", "exit 0", Worker, other_signal).await, ReturnsAfterWaiting);
     // With such a short TTL, the watchdog would stop the job during a wait of 50 ms.
     assert_eq!(reaction("--ttl 50ms -k 0", "exit 0", Worker, pause(3)).await, ReturnsAfterWaiting);
+}
+
+#[tokio::test]
+async fn proven_loss_leaves_a_job_at_most_20_s() {
+    let (runtime, ttl) = (TokioRuntime::current(), Duration::from_mins(10));
+    let node = MemoryBackend::new(runtime.clone());
+    let mut lock =
+        Redlock::builder(runtime).node(node.clone()).build().unwrap().lock("x", ttl).await.unwrap();
+    let (lease, start) = (lock.lease(), processes::now());
+    let mut late = pin!(deadline_after_loss(&lease, start + ttl / 3));
+    assert_eq!(late.as_mut().now_or_never(), None);
+    node.restart_empty();
+    lock.extend(ttl).await.unwrap_err();
+    let grace = Duration::from_secs(20);
+    let deadline = late.await;
+    assert!((start + grace..=processes::now() + grace).contains(&deadline));
+    assert_eq!(deadline_after_loss(&lease, start).await, start, "an earlier deadline stays");
 }

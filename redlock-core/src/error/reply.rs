@@ -45,6 +45,8 @@ pub(crate) struct Standing {
     pub(crate) no_vote: Option<BackendError>,
     /// Whether the request needed the client's own keys, as an extension or a transfer does.
     pub(crate) needed_own_keys: bool,
+    /// Whether the node has refused an extension, and is known to have a vote on a new lock.
+    pub(crate) accepts_new_keys: bool,
 }
 
 impl NodeReply {

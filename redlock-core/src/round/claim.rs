@@ -2,7 +2,11 @@
 //! the attempt succeeds, the lock keeps the same claim and uses it for every extension and for the release.
 
 use crate::{
-    backend::note::Note, resources::Resources, round::ledger::Ledger, rules::drift::Ttl, token::Token,
+    backend::note::Note,
+    resources::Resources,
+    round::ledger::Ledger,
+    rules::{drift::Ttl, restarts::length::NewLock},
+    token::Token,
 };
 
 /// The keys and the lock token of one attempt, with a record of the nodes that may hold those keys.
@@ -18,12 +22,15 @@ pub(crate) struct Claim {
     pub(crate) note: Option<Note>,
     /// Whether the claim is for a shared lock (a reader) rather than an exclusive lock.
     pub(crate) shared: bool,
+    /// The lock as the restart guard sees it.
+    pub(crate) lock: NewLock,
 }
 
 impl Claim {
     /// Creates a claim for an exclusive lock whose keys have not been written to any node yet.
     pub(crate) fn new(resources: Resources, token: Token, ttl: Ttl, nodes: usize) -> Self {
-        Self { resources, token, ledger: Ledger::new(ttl, nodes), note: None, shared: false }
+        let (ledger, lock) = (Ledger::new(ttl, nodes), NewLock::plain(ttl.get()));
+        Self { resources, token, ledger, note: None, shared: false, lock }
     }
 
     /// Sets the note to store next to the keys.
@@ -39,6 +46,7 @@ impl Claim {
     /// Creates the claim for a lock that another process acquired and transferred to this process. Its keys
     /// are assumed to be on every node.
     pub(crate) fn handed_over(resources: Resources, token: Token, ttl: Ttl, nodes: usize) -> Self {
-        Self { resources, token, ledger: Ledger::already_written(ttl, nodes), note: None, shared: false }
+        let (ledger, lock) = (Ledger::already_written(ttl, nodes), NewLock::plain(ttl.get()));
+        Self { resources, token, ledger, note: None, shared: false, lock }
     }
 }

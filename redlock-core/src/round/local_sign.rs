@@ -44,7 +44,8 @@ mod linux {
     /// Returns whether a sign at `address` names a server other than `id`, or `None` if the signs cannot be
     /// read.
     pub(crate) fn shows_another_server(address: LocalAddress, id: &str) -> Option<bool> {
-        let (sockets, prefix) = (fs::read("/proc/net/unix").ok()?, format!(" @redlock/{address}/"));
+        // systemd's `ProcSubset=pid` hides `/proc/net`, but not the process's own directory.
+        let (sockets, prefix) = (fs::read("/proc/self/net/unix").ok()?, format!(" @redlock/{address}/"));
         let sockets = String::from_utf8_lossy(&sockets);
         let mut signs = sockets.lines().filter_map(|line| line.split_once(&prefix)?.1.rsplit_once('/'));
         Some(signs.any(|(known, _)| known != id))

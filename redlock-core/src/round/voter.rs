@@ -5,13 +5,13 @@
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use crate::{
-    backend::{BackendErrorKind, LockBackend, server::ServerInfo},
+    backend::{BackendErrorKind, LockBackend, local_address::LocalAddress, server::ServerInfo},
     round::local_sign::{Sign, shows_another_server},
-    rules::restarts::{Lifetime, Location, MAX_WAIT, ServerHistory},
+    rules::restarts::{Lifetime, Location, ServerHistory},
 };
 
 /// The history of one node's servers, shared by all requests to that node.
@@ -58,8 +58,14 @@ impl Voter {
         {
             return Some(Lifetime::pending(now));
         }
-        let location = server.map_or(Location::Remote, |server| state.locate(server, uptime.ok()));
-        state.history.record(server, location, uptime.ok(), sent, now)
+        let identity = server.and_then(|server| server.local_address.zip(server.id.clone()));
+        if let Some((address, id)) = &identity
+            && !(state.history.has_identified_a_server() || state.is_withdrawn)
+        {
+            state.sign = Sign::post(*address, id);
+        }
+        let locate = || identity.map_or(Location::Local, |(address, id)| locate(address, &id));
+        state.history.record(server, locate, uptime.ok(), sent, now)
     }
 
     /// Stops telling the other clients on this machine about the node's server, now and in the future.
@@ -73,23 +79,12 @@ impl Voter {
     }
 }
 
-impl State {
-    /// Returns where the server runs. For the node's first server, this method also posts the node's sign,
-    /// and reads the other clients' signs if the server is young enough to wait.
-    fn locate(&mut self, server: &ServerInfo, uptime: Option<Duration>) -> Location {
-        let Some(address) = server.local_address else { return Location::Remote };
-        let is_first = !self.history.has_identified_a_server();
-        let Some(id) = server.id.as_deref().filter(|_| is_first) else { return Location::Local };
-        if !self.is_withdrawn {
-            self.sign = Sign::post(address, id);
-        }
-        if uptime.is_none_or(|uptime| uptime >= MAX_WAIT) {
-            return Location::Local;
-        }
-        match shows_another_server(address, id) {
-            Some(true) => Location::LocalReplacement,
-            Some(false) => Location::Local,
-            None => Location::Remote,
-        }
+/// Reads the other clients' signs, to find out whether the local server with this `id` has replaced another
+/// server. If the signs cannot be read, the server does not count as local.
+fn locate(address: LocalAddress, id: &str) -> Location {
+    match shows_another_server(address, id) {
+        Some(true) => Location::LocalReplacement,
+        Some(false) => Location::Local,
+        None => Location::Remote,
     }
 }

@@ -40,7 +40,8 @@ pub(super) struct Sent {
 impl Sent {
     /// Records that `request` is about to be sent.
     pub(super) fn now(settings: &Settings, request: &Request) -> Self {
-        let is_new_lock = matches!(request.action, Action::Acquire(..) | Action::Raise(_));
+        let is_new_lock =
+            matches!(request.action, Action::Acquire(..) | Action::Raise(_) | Action::Extend(..));
         let needs_uptime = is_new_lock || settings.admission.is_strict();
         Self { at: settings.now(), runtime: needs_uptime.then(RuntimeId::current) }
     }
@@ -72,9 +73,10 @@ impl Sent {
             ledger.record_process(node.position, lifetime.as_ref().and_then(|lifetime| lifetime.number));
         }
         reply.standing.lifetime = lifetime;
-        let check_new = |ttl| {
+        let check_new = || {
             let lifetime = reply.standing.lifetime.as_deref();
-            let admitted = admission.check_new(uptime, server.as_deref(), lifetime, ttl, self.at);
+            let admitted =
+                admission.check_new(uptime, server.as_deref(), lifetime, request.claim.lock, self.at);
             if let Some(server) = &server {
                 node.telemetry.server_risks(node.position, || admission.risks(server));
             }
@@ -87,8 +89,13 @@ impl Sent {
             admitted
         };
         match request.action {
-            Action::Acquire(ttl, _) => check_new(ttl.get())?,
-            Action::Raise(_) if is_grant => check_new(ledger.ttl().get())?,
+            Action::Acquire(..) => check_new()?,
+            Action::Raise(_) if is_grant => check_new()?,
+            Action::Extend(..) if !is_grant => {
+                let (lifetime, lock) = (reply.standing.lifetime.as_deref(), request.claim.lock);
+                reply.standing.accepts_new_keys =
+                    admission.check_new(uptime, server.as_deref(), lifetime, lock, self.at).is_ok();
+            }
             // A takeover has a new lock token and an empty ledger, so it has no vote to renew.
             Action::Extend(..) | Action::Replace(..) if is_grant && admission.is_strict() => {
                 admission.check_held(uptime, || server, ledger.vote_end(node.position), settings.now())?;

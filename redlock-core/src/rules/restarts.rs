@@ -1,22 +1,25 @@
 //! Decides how long a server must wait before it votes on new locks. This is the default restart guard.
 //!
-//! After a server starts, its grant of a new lock is not a vote until that lock's TTL has passed, or a minute
-//! if that is shorter. The rule needs no evidence of a restart, because a crash can leave none.
-//! [`Facts::cause_of_wait`] has the exceptions.
+//! After a server starts, its grant of a new lock is not a vote until that lock's TTL has passed. The rule
+//! needs no evidence of a restart, because a crash can leave none. [`Facts::cause_of_wait`] has the
+//! exceptions, and `length.rs` limits the length of the wait.
 //!
-//! Suppose that two clients hold a lock with the same TTL of at most a minute. Their majorities share a
-//! server, which had the first holder's key less than one TTL ago, and then granted the lock again. That
-//! server has therefore restarted within the TTL, so the second grant cannot have been a vote.
+//! Suppose that two clients hold a lock whose TTL is within that limit. Their majorities share a server,
+//! which had the first holder's key less than one TTL ago, and then granted the lock again. That server has
+//! therefore restarted within the TTL, so the second grant cannot have been a vote.
 //!
 //! The rule does not apply to extensions and transfers. An empty server refuses them anyway, and ignoring
 //! a server that does have the keys would lose intact locks.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, LazyLock},
     time::{Duration, Instant},
 };
 
+use self::length::{LONGEST_WAIT, NewLock};
 use crate::backend::server::{ServerInfo, StartedFrom};
+
+pub(crate) mod length;
 
 /// The facts that decide whether a server waits.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +31,7 @@ struct Facts {
     started_from: Option<StartedFrom>,
     is_local: bool,
     is_only_server: bool,
+    /// Whether the server has had an append-only file since it started.
     has_append_only_file: bool,
 }
 
@@ -56,6 +60,12 @@ impl Facts {
             Self { is_only_server: true, has_append_only_file: true, .. } => None,
             _ => Some(Cause::Start),
         }
+    }
+
+    /// Adds what the server's location shows.
+    fn at(self, location: Location) -> Self {
+        let is_replacement = self.is_replacement || location == Location::LocalReplacement;
+        Self { is_replacement, is_local: location != Location::Remote, ..self }
     }
 }
 
@@ -91,14 +101,22 @@ pub struct Lifetime {
     pub(crate) gap: Option<Gap>,
 }
 
-/// A server may lack the locks that were granted before `until`.
-#[derive(Clone, Copy, Debug)]
+/// A server may lack the locks that were granted more than `age` before `seen`.
+///
+/// The difference is never computed, because on some systems an `Instant` cannot precede the client's boot.
+#[derive(Clone, Debug)]
 pub(crate) struct Gap {
-    until: Instant,
+    seen: Instant,
+    age: Duration,
     pub(crate) cause: Cause,
     /// Whether the server would not wait if it had been started with an append-only file.
     is_avoidable: bool,
+    /// For a local server that may be new, whether it must wait after all. Finding that out blocks the
+    /// thread, so it happens only once a lock would have to wait.
+    applies: Option<Arc<LazyAnswer>>,
 }
+
+type LazyAnswer = LazyLock<bool, Box<dyn FnOnce() -> bool + Send>>;
 
 impl ServerHistory {
     /// Creates the history for one node of a lock manager that has `node_count` nodes.
@@ -119,22 +137,23 @@ impl ServerHistory {
     }
 
     /// Records a reply from `server` to a request that was `sent` at this time. `uptime` is a lower bound on
-    /// the server's uptime at `now`, if the backend reports one.
+    /// the server's uptime at `now`, if the backend reports one. For a server with a local address, `locate`
+    /// is called later if the server's wait depends on the result.
     ///
     /// A server without an ID is not remembered, so each of its replies is judged as a first reply. The
     /// result is `None` if such a server need not wait.
     pub(crate) fn record(
         &mut self,
         server: Option<&Arc<ServerInfo>>,
-        location: Location,
+        locate: impl FnOnce() -> Location + Send + 'static,
         uptime: Option<Duration>,
         sent: Instant,
         now: Instant,
     ) -> Option<Arc<Lifetime>> {
         let Some(server) = server.filter(|server| server.id.is_some()) else {
-            let uptime = uptime.filter(|uptime| *uptime < MAX_WAIT)?;
+            let uptime = uptime.filter(|uptime| *uptime < LONGEST_WAIT)?;
             let server = server.cloned().unwrap_or_default();
-            let gap = self.gap(&server, location, None, now.checked_sub(uptime))?;
+            let gap = self.gap(&server, locate, None, uptime, now)?;
             return Some(Arc::new(Lifetime { server, number: None, gap: Some(gap) }));
         };
         if let Some(latest) = self.recognize(server, sent) {
@@ -146,7 +165,7 @@ impl ServerHistory {
         let has_kept_keys =
             |known: &Arc<Lifetime>| server.was_promoted != Some(true) || Arc::ptr_eq(&known.server, server);
         let known = position.map(|position| self.lifetimes.remove(position)).filter(has_kept_keys);
-        let lifetime = known.unwrap_or_else(|| Arc::new(self.new_lifetime(server, location, uptime, now)));
+        let lifetime = known.unwrap_or_else(|| Arc::new(self.new_lifetime(server, locate, uptime, now)));
         if self.lifetimes.len() == MAX_LIFETIMES {
             self.lifetimes.remove(0);
         }
@@ -158,46 +177,53 @@ impl ServerHistory {
     fn new_lifetime(
         &mut self,
         server: &Arc<ServerInfo>,
-        location: Location,
+        locate: impl FnOnce() -> Location + Send + 'static,
         uptime: Option<Duration>,
         now: Instant,
     ) -> Lifetime {
         // If the uptime is unknown, treat a replacement as just started. Treating a first server that way
         // would make every new process wait.
         let uptime = uptime.or(self.last_reply.map(|_| Duration::ZERO));
-        let own = self.gap(server, location, self.last_reply, uptime.and_then(|it| now.checked_sub(it)));
+        let silence = self.last_reply.map(|last_reply| now.saturating_duration_since(last_reply));
+        let own = uptime.and_then(|uptime| self.gap(server, locate, silence, uptime, now));
         // An append-only file cannot bring back the locks that the previous process had already forgotten.
-        let gap = match (own, self.lifetimes.last().and_then(|previous| previous.gap)) {
-            (Some(own), Some(previous)) => Some(Gap { until: own.until.max(previous.until), ..own }),
+        let gap = match (own, self.lifetimes.last().and_then(|previous| previous.gap.clone())) {
+            (Some(own), Some(previous)) => Some(Gap { age: own.age.min(previous.age_at(now)), ..own }),
             (own, previous) => own.or(previous),
         };
         self.processes = self.processes.wrapping_add(1);
         Lifetime { server: server.clone(), number: Some(self.processes), gap }
     }
 
-    /// Applies the rule to a server that `started` no later than this time, which is `None` if the start is
-    /// unknown or was long ago. `last_reply` is the last reply of the node's previous server.
+    /// Applies the rule to a server that has at least this `uptime` at `now`. `silence` is the time since the
+    /// last reply of the node's previous server, if the node has had one.
     fn gap(
         &self,
         server: &ServerInfo,
-        location: Location,
-        last_reply: Option<Instant>,
-        started: Option<Instant>,
+        locate: impl FnOnce() -> Location + Send + 'static,
+        silence: Option<Duration>,
+        uptime: Duration,
+        now: Instant,
     ) -> Option<Gap> {
-        let facts = Facts {
-            has_taken_over: started < last_reply,
-            is_replacement: last_reply.is_some() || location == Location::LocalReplacement,
+        let remote = Facts {
+            has_taken_over: silence.is_some_and(|silence| uptime > silence),
+            is_replacement: silence.is_some(),
             started_from: server.started_from,
-            is_local: location != Location::Remote,
+            is_local: false,
             is_only_server: self.is_only_server,
-            has_append_only_file: server.is_persistent == Some(true),
+            has_append_only_file: server.is_persistent == Some(true) && !server.may_have_late_file,
         };
+        let is_local = server.local_address.is_some();
+        let facts = remote.at(if is_local { Location::LocalReplacement } else { Location::Remote });
         let cause = facts.cause_of_wait()?;
-        let is_avoidable = Facts { has_append_only_file: true, ..facts }.cause_of_wait().is_none();
+        let may_be_new = is_local && remote.at(Location::Local).cause_of_wait().is_none();
+        let must_wait = move || remote.at(locate()).cause_of_wait().is_some();
         Some(Gap {
-            until: if cause == Cause::Failover { last_reply? } else { started? },
+            seen: now,
+            age: if cause == Cause::Failover { silence? } else { uptime },
             cause,
-            is_avoidable,
+            is_avoidable: Facts { has_append_only_file: true, ..facts }.cause_of_wait().is_none(),
+            applies: may_be_new.then(|| Arc::new(LazyAnswer::new(Box::new(must_wait)))),
         })
     }
 }
@@ -205,14 +231,20 @@ impl ServerHistory {
 impl Lifetime {
     /// Describes a server that has replied at `now`, but has not reported its uptime yet.
     pub(crate) fn pending(now: Instant) -> Arc<Self> {
-        let gap = Some(Gap { until: now, cause: Cause::Pending, is_avoidable: false });
-        Arc::new(Self { server: Arc::default(), number: None, gap })
+        let gap =
+            Gap { seen: now, age: Duration::ZERO, cause: Cause::Pending, is_avoidable: false, applies: None };
+        Arc::new(Self { server: Arc::default(), number: None, gap: Some(gap) })
+    }
+
+    /// Returns the whole length of the server's wait for this lock, if the server must wait at all.
+    pub(crate) fn length_of_wait(&self, lock: NewLock) -> Duration {
+        lock.length_of_wait(self.server.is_persistent == Some(true) || self.server.was_promoted == Some(true))
     }
 
     /// Returns whether starting the server with `--appendonly yes` would have avoided its wait, and is
     /// harmless. That flag erases the data of a server that has only a snapshot.
     pub(crate) fn needs_append_only_file(&self) -> bool {
-        self.gap.is_some_and(|gap| gap.is_avoidable)
+        self.gap.as_ref().is_some_and(|gap| gap.is_avoidable)
             && self.server.is_persistent == Some(false)
             && self.server.started_from == Some(StartedFrom::Nothing)
     }
@@ -224,16 +256,18 @@ impl Lifetime {
 }
 
 impl Gap {
-    /// Returns how much longer the server must wait at `sent`, for a new lock whose keys have this `ttl`.
-    /// Returns `None` if its grant of a request that was sent at that time is a vote.
-    pub(crate) fn wait(self, ttl: Duration, sent: Instant) -> Option<Duration> {
-        let end = self.until + ttl.min(MAX_WAIT);
-        (sent < end).then(|| end - sent.max(self.until))
+    /// Returns how much of a wait of this `length` is left at `sent`. Returns `None` if the server's grant of
+    /// a request that was sent at that time is a vote.
+    pub(crate) fn wait(&self, length: Duration, sent: Instant) -> Option<Duration> {
+        let left = (self.seen + length).checked_duration_since(sent)?.checked_sub(self.age)?;
+        (!left.is_zero() && self.applies.as_deref().is_none_or(|applies| **applies)).then(|| left.min(length))
+    }
+
+    fn age_at(&self, now: Instant) -> Duration {
+        self.age.saturating_add(now.saturating_duration_since(self.seen))
     }
 }
 
-/// The longest wait. Without a limit, a harmless restart would lock a daily job out for a day.
-pub(crate) const MAX_WAIT: Duration = Duration::from_secs(60);
 /// How many server processes a node remembers.
 const MAX_LIFETIMES: usize = 64;
 

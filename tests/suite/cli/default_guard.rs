@@ -8,7 +8,7 @@ use rstest::rstest;
 use rustix::process::Signal;
 
 use crate::{
-    cli::process::{CommandLine, Ended, soon},
+    cli::process::{CommandLine, Ended, in_parallel, soon},
     servers::{eviction::EVICTS, info_permission::server_without_info},
 };
 
@@ -114,4 +114,33 @@ fn server_that_loaded_a_snapshot_waits_unless_it_is_trusted() {
     assert_eq!(codes(&servers, ""), [if is_reported { 69 } else { 0 }; 2]);
     assert_eq!(codes(&servers, "--trust-restarted-servers "), [0, 0]);
     assert_eq!(codes(&servers, "--trust-restarted-servers --max-ttl 1m "), [64, 64]);
+}
+
+#[test]
+fn status_says_how_long_a_server_without_a_file_makes_a_long_lock_wait() {
+    let warning = |server, options: &str| {
+        let status = CommandLine::new(&[server], &format!("status --timeout 20s {options}")).finish();
+        status.out.lines().find(|line| line.contains("warning: ")).unwrap().to_owned()
+    };
+    let waits = warning(Server::start_elsewhere(&[]), "");
+    assert!(waits.contains("no append-only file") && waits.contains("would wait for another "), "{waits}");
+    assert!(waits.ends_with("another 1h") || waits.contains("another 59m"), "{waits}");
+    for quiet in
+        [warning(Server::start(), ""), warning(Server::start_elsewhere(&[]), "--trust-restarted-servers")]
+    {
+        assert!(!quiet.contains("would wait"), "{quiet}");
+    }
+}
+
+#[test]
+fn run_with_a_long_ttl_or_minimum_hold_waits_for_at_most_a_minute() {
+    in_parallel(["--ttl 30m", "--at-least 23h"], |options| {
+        drop(CommandLine::without_nodes(""));
+        let servers = [Server::start_elsewhere(&[])];
+        let run =
+            CommandLine::new(&servers, &format!("run --verbose --no-wait {options} x -- true")).finish();
+        let waits = run.full_err.split("can vote on this lock in ").skip(1);
+        let longest = waits.map(|rest| rest.split(' ').next().unwrap().parse::<u32>().unwrap()).max();
+        assert!(run.code == 69 && longest.is_some_and(|wait| (31..=60).contains(&wait)), "{run:?}");
+    });
 }

@@ -44,6 +44,25 @@ fn time_alive_since(process: &Process, since: SystemTime) -> Duration {
     last.duration_since(since).unwrap_or_default()
 }
 
+/// A third of the TTL would be 200 s. With `--at-most`, the stop has already begun when the lock is lost.
+#[test]
+fn job_is_killed_20_s_after_a_proven_loss_even_with_a_long_ttl() {
+    in_parallel([("--kill-after 1h", 79), ("--at-most 2s", 124)], |(options, code)| {
+        let mut servers = Server::start_some(1);
+        let mut process =
+            start(&servers, &format!("--verbose --ttl 10m {options}"), SURVIVES_SIGTERM, "beat");
+        if code == 124 {
+            process.wait_for("term");
+        }
+        let crashed = SystemTime::now();
+        servers[0].restart_empty();
+        assert!(soon(|| process.err().contains("extend: no longer ours")), "{}", process.err());
+        let ended = process.wait();
+        assert!(ended.code == code && ended.full_err.contains("sent SIGKILL"), "{ended:?}");
+        assert!(time_alive_since(&process, crashed) > Duration::from_secs(10));
+    });
+}
+
 /// The job ends before the next extension, so only the release can find out what has happened.
 #[test]
 fn exit_code_is_79_after_an_empty_restart_but_not_while_the_server_is_down() {

@@ -115,7 +115,11 @@ async fn append_only_file_exempts_a_new_server_elsewhere_only_if_it_is_the_only_
     let stock = Server::start_elsewhere(&[]);
     // Redis 6.2 does not report that it loaded no snapshot.
     let is_empty = stock.command::<String>(&["INFO", "persistence"]).contains("rdb_last_load_keys");
-    let remedy = if is_empty { "start it with `--appendonly yes`" } else { "docs/restarts.md" };
+    let remedy = if is_empty {
+        "`--appendonly yes`, but that flag erases an existing server's data"
+    } else {
+        "docs/restarts.md"
+    };
     assert_waits(&new_manager(adapter, [stock.url()]), remedy).await;
 
     let servers = [(); 3].map(|()| Server::start_elsewhere(&["--appendonly", "yes"]));
@@ -134,4 +138,23 @@ async fn server_whose_file_has_no_preamble_is_not_told_to_create_a_file() {
     } else {
         drop(redlock.lock("x", TTL).await.unwrap());
     }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn append_only_file_that_is_turned_on_later_does_not_make_an_only_server_new(
+    #[values(false, true)] is_written: bool,
+) {
+    // The delay keeps the first write of the file from finishing.
+    let server =
+        Server::start_elsewhere(&["--rdb-key-save-delay", if is_written { "0" } else { "20000000" }]);
+    server.command::<()>(&["SET", "data", "1"]);
+    server.command::<()>(&["CONFIG", "SET", "appendonly", "yes"]);
+    let in_progress = if is_written { 0.0 } else { 1.0 };
+    assert!(eventually(SOON, || server.info("persistence", "aof_rewrite_in_progress") == in_progress).await);
+    for adapter in ADAPTERS {
+        assert_waits(&new_manager(adapter, [server.url()]), "has just started").await;
+    }
+    // This ends the process that writes the file.
+    server.command::<()>(&["CONFIG", "SET", "appendonly", "no"]);
 }

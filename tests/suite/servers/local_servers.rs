@@ -10,7 +10,7 @@ use redlock_tests::harness::{
     adapter::Adapter,
     fake::{Fake, Reply},
     sentinel::{MASTER, SentinelGroup},
-    server::Server,
+    server::{Server, eventually},
 };
 use rstest::rstest;
 use tokio::{runtime::Builder, sync::oneshot};
@@ -24,7 +24,7 @@ fn manager_of(node: impl LockBackend) -> Redlock {
 
 /// Counts the sockets through which clients say that they know a server on this server's port.
 fn signs(server: &Server) -> usize {
-    let sockets = fs::read("/proc/net/unix").unwrap();
+    let sockets = fs::read("/proc/self/net/unix").unwrap();
     String::from_utf8_lossy(&sockets).matches(&format!("@redlock/{}/", server.port())).count()
 }
 
@@ -79,6 +79,19 @@ async fn holder_on_a_unix_socket_makes_a_new_manager_wait_after_a_crash() {
     server.restart();
     let result = manager_of(Adapter::RedisRs.open(&url)).try_lock("x", TTL).await;
     assert!(held.is_valid() && matches!(result, Err(Error::NoQuorum(_))), "{result:?}");
+}
+
+/// The first lock needs no wait in any case, so it must not settle whether the server is new.
+#[tokio::test]
+async fn long_lock_waits_for_a_local_replacement_although_a_short_lock_did_not() {
+    let mut server = Server::start();
+    let held = manager_of(Adapter::RedisRs.open(&server.url())).try_lock("x", 10 * TTL).await.unwrap();
+    server.restart_empty();
+    assert!(eventually(SOON, || server.info("server", "uptime_in_seconds") >= 2.0).await);
+    let second = manager_of(Adapter::RedisRs.open(&server.url()));
+    drop(second.lock("short", Duration::from_secs(1)).await.unwrap());
+    let error = second.try_lock("x", 10 * TTL).await.unwrap_err();
+    assert!(held.is_valid() && error.to_string().contains("TTL sets this wait"), "{error}");
 }
 
 /// The paused server keeps the background release running, and that must not keep the sign.

@@ -45,7 +45,7 @@ async fn release_without_a_majority_is_unconfirmed_and_removes_the_keys_later(
 async fn five_new_servers_share_one_short_explanation() {
     let servers = [(); 5].map(|()| Server::start_elsewhere(&[]));
     let redlock = Adapter::RedisRs.manager(&servers).node_timeout(SOON).build().unwrap();
-    let error = redlock.lock("nightly-report", TTL).await.unwrap_err().to_string();
+    let error = redlock.lock("nightly-report", Duration::from_secs(60)).await.unwrap_err().to_string();
     assert!(error.len() < 400 && error.matches("has just started").count() == 1, "{error}");
     assert!(servers.iter().all(|server| error.contains(&server.address())), "{error}");
 }

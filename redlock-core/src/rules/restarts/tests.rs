@@ -1,10 +1,11 @@
 //! Tests which servers wait, and for how long.
 
-use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
 use super::{StartedFrom::*, *};
+use crate::backend::local_address::LocalAddress;
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -32,7 +33,8 @@ fn wait(
     ttl: Duration,
     now: u64,
 ) -> Option<Duration> {
-    history.record(Some(server), Location::Remote, uptime, at(now), at(now))?.gap?.wait(ttl, at(now))
+    let lifetime = history.record(Some(server), || Location::Remote, uptime, at(now), at(now))?;
+    lifetime.gap.as_ref()?.wait(lifetime.length_of_wait(NewLock::plain(ttl)), at(now))
 }
 
 /// Returns the history of a node whose first server started at 0 s and last replied at 100 s.
@@ -63,7 +65,7 @@ fn append_only_file_is_advised_only_if_it_ends_the_wait_and_erases_no_data() {
     let is_advised = |mut history: ServerHistory, started_from| {
         let server =
             ServerInfo { is_persistent: Some(false), started_from, ..(*server("b", Nothing)).clone() };
-        let lifetime = history.record(Some(&server.into()), Location::Remote, Some(TTL), at(200), at(200));
+        let lifetime = history.record(Some(&server.into()), || Location::Remote, Some(TTL), at(200), at(200));
         lifetime.unwrap().needs_append_only_file()
     };
     let data = [Some(Nothing), Some(Snapshot), None];
@@ -102,9 +104,63 @@ fn server_without_an_uptime_waits_only_if_it_has_replaced_a_known_server() {
 }
 
 #[test]
-fn wait_lasts_for_at_most_a_minute() {
-    let (uptime, day) = (Some(Duration::from_secs(1)), Duration::from_secs(86_400));
-    assert_eq!(wait(&mut known(), &server("b", Nothing), uptime, day, 201), Some(Duration::from_secs(59)));
+fn long_lock_waits_for_only_a_minute_if_the_server_has_a_file_or_was_promoted() {
+    let (uptime, day) = (Some(Duration::from_secs(1)), Duration::from_hours(24));
+    let unknown = (*server("b", Nothing)).clone();
+    for (server, seconds) in [
+        (ServerInfo { is_persistent: Some(false), was_promoted: Some(false), ..unknown.clone() }, 3_599),
+        (ServerInfo { is_persistent: Some(true), ..unknown.clone() }, 59),
+        (ServerInfo { was_promoted: Some(true), ..unknown.clone() }, 59),
+        (unknown, 3_599),
+    ] {
+        let wait = wait(&mut known(), &server.into(), uptime, day, 201);
+        assert_eq!(wait, Some(Duration::from_secs(seconds)));
+    }
+}
+
+#[test]
+fn only_server_counts_as_new_only_if_it_has_had_its_file_since_it_started() {
+    let waits = [false, true].map(|may_have_late_file| {
+        let server =
+            ServerInfo { is_persistent: Some(true), may_have_late_file, ..(*server("a", Nothing)).clone() };
+        reply(&mut ServerHistory::new(1), &server.into(), 0, 3)
+    });
+    assert_eq!(waits, [None, Some(7)]);
+}
+
+/// On some systems, the earliest `Instant` is the time at which the client's machine booted.
+#[test]
+fn server_that_started_before_the_clients_clock_still_waits() {
+    let steps = (0..u64::BITS).rev().map(|bit| Duration::from_secs(1 << bit));
+    let now = steps.fold(at(0), |time, step| time.checked_sub(step).unwrap_or(time));
+    let uptime = Duration::from_secs(3);
+    assert_eq!(now.checked_sub(uptime), None);
+    for server in [server("a", Nothing), Arc::default()] {
+        let lifetime =
+            ServerHistory::new(3).record(Some(&server), || Location::Remote, Some(uptime), now, now);
+        assert_eq!(lifetime.unwrap().gap.as_ref().unwrap().wait(TTL, now), Some(TTL - uptime));
+    }
+}
+
+#[test]
+fn local_server_is_located_once_and_only_for_a_lock_whose_wait_exceeds_its_uptime() {
+    let local_address = LocalAddress::tcp("localhost", 6379);
+    let server = Arc::new(ServerInfo { local_address, ..(*server("a", Nothing)).clone() });
+    for (location, waits) in
+        [(Location::Local, false), (Location::LocalReplacement, true), (Location::Remote, true)]
+    {
+        let reads = Arc::new(AtomicU32::new(0));
+        let counter = reads.clone();
+        let locate = move || {
+            counter.fetch_add(1, Relaxed);
+            location
+        };
+        let lifetime =
+            ServerHistory::new(3).record(Some(&server), locate, Some(TTL), at(10), at(10)).unwrap();
+        let wait = |length| (lifetime.gap.as_ref().unwrap().wait(length, at(10)), reads.load(Relaxed));
+        assert_eq!(wait(TTL), (None, 0));
+        assert_eq!([wait(2 * TTL), wait(2 * TTL)], [(waits.then_some(TTL), 1); 2], "{location:?}");
+    }
 }
 
 #[test]
