@@ -13,7 +13,8 @@
 //! released the lock after a 10 ms job, a replica whose clock is 50 ms behind would find the lock free and
 //! run the same tick again. [`min_hold`](redlock_redis_rs::LockRequest::min_hold) prevents this by keeping
 //! the lock for a minimum time, which must be longer than the clock skew plus `max_delay`. The replica does
-//! not have to wait for that time to pass: the keys stay on the servers even if the replica exits.
+//! not have to wait for that time to pass: the keys stay on the servers even if the replica exits. A
+//! `min_hold` of over a minute needs servers with persistence, or a crash can repeat a tick.
 //!
 //! **A replica skips a tick if it is too late.** A pause can outlast any `min_hold`, and the replica would
 //! then find the lock free and repeat the tick. It therefore reads the clock before and after it acquires the
