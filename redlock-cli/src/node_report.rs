@@ -99,8 +99,8 @@ impl NodeReport {
             let risks = risks.filter(|risk| max_ttl.is_none() || *risk != ServerRisk::ForgetsAtRestart);
             warnings.extend(risks.map(|risk| match (&risk, facts.longest_wait) {
                 (ServerRisk::ForgetsAtRestart, Some(wait)) => format!(
-                    "{risk}; the server has started recently, so a call to `lock` with a TTL of an hour would \
-                     wait for another {}",
+                    "{risk}; the server has started recently, so it cannot vote on a `lock` call with a TTL of \
+                     an hour for another {}",
                     readable(wait)
                 ),
                 _ => risk.to_string(),

@@ -8,7 +8,7 @@
 //! which had the first holder's key less than one TTL ago, and then granted the lock again. That server has
 //! therefore restarted within the TTL, so the second grant cannot have been a vote.
 //!
-//! The rule does not apply to extensions and transfers. An empty server refuses them anyway, and ignoring
+//! A waiting server still votes on extensions and transfers. An empty server refuses them anyway, and ignoring
 //! a server that does have the keys would lose intact locks.
 
 use std::{

@@ -123,12 +123,12 @@ fn status_says_how_long_a_server_without_a_file_makes_a_long_lock_wait() {
         status.out.lines().find(|line| line.contains("warning: ")).unwrap().to_owned()
     };
     let waits = warning(Server::start_elsewhere(&[]), "");
-    assert!(waits.contains("no append-only file") && waits.contains("would wait for another "), "{waits}");
+    assert!(waits.contains("no append-only file") && waits.contains("of an hour for another "), "{waits}");
     assert!(waits.ends_with("another 1h") || waits.contains("another 59m"), "{waits}");
     for quiet in
         [warning(Server::start(), ""), warning(Server::start_elsewhere(&[]), "--trust-restarted-servers")]
     {
-        assert!(!quiet.contains("would wait"), "{quiet}");
+        assert!(!quiet.contains("for another"), "{quiet}");
     }
 }
 
