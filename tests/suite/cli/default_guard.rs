@@ -82,11 +82,14 @@ fn run_that_starts_after_a_crash_does_not_overlap_the_holder(
     let line = CommandLine::new(&servers, "run --trust-restarted-servers --ttl 1h x");
     let holder = line.script("touch started; exec sleep 600").start();
     assert!(soon(|| holder.path("started").exists()), "{}", holder.err());
+    // A holder that noticed the loss would exit, and the next run could then begin.
+    holder.signal(Signal::STOP);
     servers[0].restart_empty();
     let [run, status] = run_and_status(&servers, "");
     assert!(run.code == 69 && run.full_err.contains("has just started"), "{run:?}");
     assert!(status.code == 69 && status.out.contains("votes in"), "{status:?}");
     holder.signal(Signal::TERM);
+    holder.signal(Signal::CONT);
     holder.finish();
 }
 
