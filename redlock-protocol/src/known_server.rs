@@ -13,7 +13,10 @@
 
 use std::{
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -61,6 +64,8 @@ struct Known {
     scripts: Vec<&'static str>,
     /// The server's address, if the connection leads to the client's own machine.
     local_address: Option<LocalAddress>,
+    /// The connection's number among all connections of this process, once it is open.
+    connection: Option<u64>,
     /// Completes when the latest probe of `eviction_probe.rs` has ended.
     eviction_probe: Option<Finished>,
     /// All successive connections of a link share this value, so that it survives a reconnection.
@@ -149,7 +154,7 @@ impl Known {
         // permission error does erase it, because the old report could never be refreshed.
         if !new.is_hidden || new.info.is_denied || self.answer.as_ref().is_none_or(|old| old.is_hidden) {
             let info = Arc::make_mut(&mut new.info);
-            info.local_address = self.local_address;
+            (info.local_address, info.connection) = (self.local_address, self.connection);
             // A sharding proxy routes each probe by its keys, and another shard must not look like a failover.
             if let Some(id) = self.answer.as_ref().and_then(|old| old.info.id.clone()) {
                 info.id = Some(id);
@@ -169,8 +174,11 @@ impl KnownServer {
         Arc::new(Self { known: Mutex::new(known) })
     }
 
-    pub(crate) fn set_local_address(&self, address: Option<LocalAddress>) {
-        self.known().local_address = address;
+    /// Records that the connection has opened. `address` is the server's address, if it is local.
+    pub(crate) fn record_opening(&self, address: Option<LocalAddress>) {
+        static OPENED: AtomicU64 = AtomicU64::new(0);
+        let mut known = self.known();
+        (known.local_address, known.connection) = (address, Some(OPENED.fetch_add(1, Ordering::Relaxed)));
     }
 
     /// Returns the details that the server has reported, or `None` if it has not answered a probe or

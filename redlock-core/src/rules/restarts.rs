@@ -84,11 +84,18 @@ pub(crate) struct ServerHistory {
     is_only_server: bool,
     /// The processes that have an ID, in the order of their latest replies. There is usually only one current
     /// process, but a sharding proxy can lead each connection to another server.
-    lifetimes: Vec<Arc<Lifetime>>,
+    known: Vec<KnownProcess>,
     /// When the latest request that one of those processes answered had been sent.
     last_reply: Option<Instant>,
     /// How many identified processes the node has had.
     processes: u32,
+}
+
+#[derive(Debug)]
+struct KnownProcess {
+    lifetime: Arc<Lifetime>,
+    /// The number of the newest connection over which the process has replied.
+    newest_connection: Option<u64>,
 }
 
 /// What a lock manager knows about one server process.
@@ -121,7 +128,7 @@ type LazyAnswer = LazyLock<bool, Box<dyn FnOnce() -> bool + Send>>;
 impl ServerHistory {
     /// Creates the history for one node of a lock manager that has `node_count` nodes.
     pub(crate) fn new(node_count: usize) -> Self {
-        Self { is_only_server: node_count == 1, lifetimes: Vec::new(), last_reply: None, processes: 0 }
+        Self { is_only_server: node_count == 1, known: Vec::new(), last_reply: None, processes: 0 }
     }
 
     pub(crate) fn has_identified_a_server(&self) -> bool {
@@ -131,9 +138,10 @@ impl ServerHistory {
     /// Records a reply to a request that was `sent` at this time, if `server` also sent the previous reply.
     /// Returns `None`, and records nothing, for any other server.
     pub(crate) fn recognize(&mut self, server: &ServerInfo, sent: Instant) -> Option<Arc<Lifetime>> {
-        let latest = self.lifetimes.last().filter(|latest| latest.server.id == server.id)?;
+        let latest = self.known.last_mut().filter(|latest| latest.lifetime.server.id == server.id)?;
+        latest.newest_connection = latest.newest_connection.max(server.connection);
         self.last_reply = self.last_reply.max(Some(sent));
-        Some(latest.clone())
+        Some(latest.lifetime.clone())
     }
 
     /// Records a reply from `server` to a request that was `sent` at this time. `uptime` is a lower bound on
@@ -159,19 +167,24 @@ impl ServerHistory {
         if let Some(latest) = self.recognize(server, sent) {
             return Some(latest);
         }
-        let position = self.lifetimes.iter().position(|known| known.server.id == server.id);
-        // A server that returns has kept its keys, unless it has been a replica in the meantime. If every
-        // return counted as a failover, two connections through a sharding proxy would stop all locking.
-        let has_kept_keys =
-            |known: &Arc<Lifetime>| server.was_promoted != Some(true) || Arc::ptr_eq(&known.server, server);
-        let known = position.map(|position| self.lifetimes.remove(position)).filter(has_kept_keys);
-        let lifetime = known.unwrap_or_else(|| Arc::new(self.new_lifetime(server, locate, uptime, now)));
-        if self.lifetimes.len() == MAX_LIFETIMES {
-            self.lifetimes.remove(0);
+        let position = self.known.iter().position(|known| known.lifetime.server.id == server.id);
+        // A server that returns has kept its keys, unless it has been promoted since it was last in use, which
+        // takes a new connection. If every return counted as a failover, two connections to different servers
+        // would stop all locking.
+        let has_kept_keys = |known: &KnownProcess| {
+            server.was_promoted != Some(true)
+                || server.connection.is_some() && server.connection <= known.newest_connection
+        };
+        let known = position.map(|position| self.known.remove(position)).filter(has_kept_keys);
+        let known = known.unwrap_or_else(|| KnownProcess {
+            lifetime: Arc::new(self.new_lifetime(server, locate, uptime, now)),
+            newest_connection: None,
+        });
+        if self.known.len() == MAX_LIFETIMES {
+            self.known.remove(0);
         }
-        self.lifetimes.push(lifetime.clone());
-        self.last_reply = self.last_reply.max(Some(sent));
-        Some(lifetime)
+        self.known.push(known);
+        self.recognize(server, sent)
     }
 
     fn new_lifetime(
@@ -187,7 +200,7 @@ impl ServerHistory {
         let silence = self.last_reply.map(|last_reply| now.saturating_duration_since(last_reply));
         let own = uptime.and_then(|uptime| self.gap(server, locate, silence, uptime, now));
         // An append-only file cannot bring back the locks that the previous process had already forgotten.
-        let gap = match (own, self.lifetimes.last().and_then(|previous| previous.gap.clone())) {
+        let gap = match (own, self.known.last().and_then(|previous| previous.lifetime.gap.clone())) {
             (Some(own), Some(previous)) => Some(Gap { age: own.age.min(previous.age_at(now)), ..own }),
             (own, previous) => own.or(previous),
         };

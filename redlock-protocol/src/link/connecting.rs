@@ -75,7 +75,7 @@ impl<C: ClientConnection> ConnectAttempt<C> {
             Ok(connection) => {
                 state.connection_count += 1;
                 state.server = state.next_server.clone();
-                state.server.set_local_address(connection.local_address());
+                state.server.record_opening(connection.local_address());
                 state.next_server = state.server.for_next_connection();
                 state.reconnect.connected();
                 state.connect_error = None;

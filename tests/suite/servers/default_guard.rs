@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
-use redlock_redis_rs::{Error, Redlock};
+use redlock_redis_rs::{Error, Lock, Redlock};
 use redlock_tests::harness::{
     adapter::Adapter,
     proxy::Proxy,
-    server::{Server, eventually},
+    server::{Server, eventually, wait_until},
 };
 use rstest::rstest;
+use tokio::runtime::Builder;
 
 const TTL: Duration = Duration::from_secs(60);
 const SOON: Duration = Duration::from_secs(10);
@@ -157,4 +158,37 @@ async fn append_only_file_that_is_turned_on_later_does_not_make_an_only_server_n
     }
     // This ends the process that writes the file.
     server.command::<()>(&["CONFIG", "SET", "appendonly", "no"]);
+}
+
+/// The address moves to the promoted server, and open connections stay, as they do when a DNS name changes.
+/// A runtime that only inspects never notices that its server has become a replica.
+#[rstest]
+fn promoted_server_waits_only_once_while_another_runtime_stays_on_the_old_primary(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+) {
+    let (old, new) = (Server::start_with(&["--repl-diskless-sync-delay", "0"]), Server::start());
+    new.command::<()>(&["REPLICAOF", "127.0.0.1", &old.port().to_string()]);
+    new.wait_for_replication_from(&old);
+    wait_until("the replica is older than a restart would make it", || {
+        new.info("server", "uptime_in_seconds") >= 3.0
+    });
+    let address = Proxy::to(&old);
+    let [monitor, workers @ ..] =
+        [(); 3].map(|()| Builder::new_current_thread().enable_all().build().unwrap());
+    let redlock = monitor.block_on(async { new_manager(adapter, [address.url()]) });
+    let inspect = || monitor.block_on(redlock.inspect("x")).unwrap();
+    inspect();
+    new.command::<()>(&["REPLICAOF", "NO", "ONE"]);
+    address.redirect_to(&new);
+    let mut names = 0..;
+    let mut locks_on_both_workers = || {
+        workers.each_ref().map(|worker| {
+            inspect();
+            let request = redlock.try_lock(names.next().unwrap().to_string(), Duration::from_secs(2));
+            worker.block_on(request.into_future()).map(Lock::forget).is_ok()
+        })
+    };
+    assert_eq!(locks_on_both_workers(), [false; 2]);
+    wait_until("the wait has ended", || locks_on_both_workers() == [true; 2]);
+    assert!((0..10).all(|_| locks_on_both_workers() == [true; 2]));
 }

@@ -20,6 +20,12 @@ fn server(id: impl ToString, started_from: StartedFrom) -> Arc<ServerInfo> {
     Arc::new(ServerInfo { id, started_from, ..ServerInfo::default() })
 }
 
+/// Returns a new report from a promoted server, which has replied over this `connection`.
+fn promoted(id: impl ToString, connection: u64) -> Arc<ServerInfo> {
+    let (was_promoted, connection) = (Some(true), Some(connection));
+    Arc::new(ServerInfo { was_promoted, connection, ..(*server(id, Nothing)).clone() })
+}
+
 /// Records a reply at `now` from a server that started at `started`. Returns its wait for a lock with `TTL`.
 fn reply(history: &mut ServerHistory, server: &Arc<ServerInfo>, started: u64, now: u64) -> Option<u64> {
     wait(history, server, Some(at(now) - at(started)), TTL, now).map(|wait| wait.as_secs())
@@ -166,9 +172,7 @@ fn local_server_is_located_once_and_only_for_a_lock_whose_wait_exceeds_its_uptim
 #[test]
 fn connections_that_lead_to_different_shards_cause_only_one_wait() {
     let mut history = ServerHistory::new(3);
-    let promoted = |id| Arc::new(ServerInfo { was_promoted: Some(true), ..(*server(id, Nothing)).clone() });
-    let shards = [promoted("a"), promoted("b")];
-    let waits = (100..130).map(|now| reply(&mut history, &shards[now as usize % 2], 0, now));
+    let waits = (100..130).map(|now| reply(&mut history, &promoted(now % 2, now % 2), 0, now));
     assert_eq!(waits.collect::<Vec<_>>().iter().rposition(Option::is_some), Some(9));
 }
 
@@ -176,15 +180,25 @@ fn connections_that_lead_to_different_shards_cause_only_one_wait() {
 fn server_that_returns_after_a_promotion_waits_again() {
     let mut history = known();
     assert_eq!(reply(&mut history, &server("second", Nothing), 0, 200), None);
-    let promoted = ServerInfo { was_promoted: Some(true), ..(*server("first", Nothing)).clone() };
-    assert_eq!(reply(&mut history, &Arc::new(promoted), 0, 201), Some(9));
+    assert_eq!(reply(&mut history, &promoted("first", 1), 0, 201), Some(9));
+}
+
+#[test]
+fn promoted_server_waits_again_only_if_it_returns_over_a_newer_connection() {
+    let (mut history, old) = (known(), server("first", Nothing));
+    let mut return_over = |connection, now| {
+        reply(&mut history, &old, 0, now);
+        reply(&mut history, &promoted("second", connection), 0, now)
+    };
+    assert_eq!([return_over(1, 200), return_over(2, 300)], [Some(10); 2]);
+    assert_eq!([return_over(1, 400), return_over(2, 500), return_over(3, 600)], [None, None, Some(10)]);
 }
 
 #[test]
 fn history_of_a_server_that_keeps_restarting_stays_small() {
     let mut history = known();
     (200..1_200).for_each(|now| _ = reply(&mut history, &server(now, Nothing), now, now));
-    assert_eq!(history.lifetimes.len(), MAX_LIFETIMES);
+    assert_eq!(history.known.len(), MAX_LIFETIMES);
 }
 
 fn any_facts() -> impl Strategy<Value = Facts> {
