@@ -24,8 +24,8 @@ use std::{
 use redlock_core::{
     Resources, Token, async_trait,
     node::{
-        Acquire, AcquireReply, BackendError, BackendErrorKind, Extend, HolderPrefix, LockBackend, Release,
-        ReleaseReply,
+        Acquire, AcquireReply, Answer, BackendError, BackendErrorKind, Extend, HolderPrefix, LockBackend,
+        Release, ReleaseReply,
     },
 };
 use tokio::sync::oneshot;
@@ -67,7 +67,7 @@ impl LockDirectory {
         names: &Resources,
         token: &Token,
         change: impl FnOnce(&mut Keys, &[String], &str, u64) -> T + Send + 'static,
-    ) -> Result<T, BackendError> {
+    ) -> Result<Answer<T>, BackendError> {
         let (names, token) = (names.clone(), token.clone());
         let (sender, answer) = oneshot::channel();
         let request = move |directory: &Path| {
@@ -78,7 +78,8 @@ impl LockDirectory {
         };
         let _ = self.queue.send(Box::new(request));
         match answer.await {
-            Ok(Ok(Some(reply))) => Ok(reply),
+            // A directory has no server about which the answer could report facts.
+            Ok(Ok(Some(reply))) => Ok(reply.into()),
             Ok(Err(error)) => {
                 Err(BackendError::new(classify(&error), "cannot use the directory").with_source(error))
             }
@@ -91,7 +92,7 @@ impl LockDirectory {
 
 #[async_trait]
 impl LockBackend for LockDirectory {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         let (ttl, names_holder) = (request.ttl.as_millis() as u64, request.names_holder);
         let change = move |keys: &mut Keys, names: &[String], token: &str, now: u64| {
             let mut holders = names.iter().filter_map(|name| keys.get(name));
@@ -110,7 +111,7 @@ impl LockBackend for LockDirectory {
         self.submit(request.resources, request.token, change).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         let ttl = request.ttl.as_millis() as u64;
         let change = move |keys: &mut Keys, names: &[String], token: &str, now: u64| {
             if names.iter().any(|name| keys.get(name).is_none_or(|(holder, _)| holder != token)) {
@@ -126,7 +127,7 @@ impl LockBackend for LockDirectory {
         self.submit(request.resources, request.token, change).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         let change = |keys: &mut Keys, names: &[String], token: &str, _| {
             let before = keys.len();
             keys.retain(|name, (holder, _)| holder != token || !names.contains(name));

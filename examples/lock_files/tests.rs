@@ -58,7 +58,10 @@ async fn refusal_names_the_holder() {
     let other = token("b");
     let mut request = Acquire::new(&name, &other, MINUTE, MINUTE);
     request.names_holder = true;
-    assert_eq!(node.acquire(request).await.unwrap(), AcquireReply::HeldBy(HolderPrefix::of(b"aaaaaaaa")));
+    assert_eq!(
+        node.acquire(request).await.unwrap().reply,
+        AcquireReply::HeldBy(HolderPrefix::of(b"aaaaaaaa"))
+    );
 }
 
 #[tokio::test]
@@ -71,8 +74,8 @@ async fn queued_request_is_skipped_after_a_drop() {
     let request = node.acquire(Acquire::new(&name, &first, MINUTE, MINUTE));
     tokio::time::timeout(Duration::from_millis(10), request).await.unwrap_err();
     drop(file_lock);
-    let reply = node.acquire(Acquire::new(&name, &token("b"), MINUTE, MINUTE)).await.unwrap();
-    assert_eq!(reply, AcquireReply::Granted);
+    let answer = node.acquire(Acquire::new(&name, &token("b"), MINUTE, MINUTE)).await.unwrap();
+    assert_eq!(answer.reply, AcquireReply::Granted);
 }
 
 /// If a program drops a lock and returns from `main`, the library finishes the release on another runtime.

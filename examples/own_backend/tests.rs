@@ -53,7 +53,7 @@ async fn queued_requests_are_not_sent_after_a_drop_or_a_timeout() {
     );
     released.unwrap();
     for name in [&dropped, &late] {
-        let reply = node.acquire(Acquire::new(name, &other, long, long)).await.unwrap();
+        let reply = node.acquire(Acquire::new(name, &other, long, long)).await.unwrap().reply;
         assert_eq!(reply, AcquireReply::Granted, "the request for {name} was sent");
     }
 }

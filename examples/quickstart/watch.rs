@@ -12,7 +12,7 @@ use std::{
 
 use redlock_redis_rs::{
     NodeOutcome, async_trait,
-    node::{Acquire, AcquireReply, BackendError, Extend, LockBackend, Release, ReleaseReply, ServerInfo},
+    node::{Acquire, AcquireReply, Answer, BackendError, Extend, LockBackend, Release, ReleaseReply},
 };
 
 use crate::timeline::Timeline;
@@ -112,28 +112,20 @@ impl ObservedNode {
 
 #[async_trait]
 impl LockBackend for ObservedNode {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.observe(request.timeout, self.node.acquire(request)).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.observe(request.timeout, self.node.extend(request)).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.observe(request.timeout, self.node.release(request)).await
     }
 
     fn name(&self) -> Option<&str> {
         self.node.name()
-    }
-
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.node.server()
-    }
-
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        self.node.uptime()
     }
 }
 

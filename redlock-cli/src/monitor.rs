@@ -19,14 +19,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::TryFutureExt as _;
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, KeyState, LockBackend, NodeOutcome, NodeReply, RedisBackend, Redlock,
     RedlockBuilder, Token, TokioRuntime,
     admission::{Admission, NewLock, Voter, group_replies},
     async_trait,
     node::{
-        Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Inspect, Raise,
-        Release, ReleaseReply, Replace, ServerInfo, Shorten, Watch,
+        Acquire, AcquireFenced, AcquireReply, Annotate, Answer, Extend, FencedReply, HoldBack, Inspect,
+        Raise, Release, ReleaseReply, Replace, Shorten, Watch,
     },
 };
 
@@ -255,40 +256,46 @@ impl MonitoredNode {
         &self,
         operation: Operation,
         token: &Token,
-        request: impl Future<Output = Result<T, BackendError>>,
+        request: impl Future<Output = Result<Answer<T>, BackendError>>,
         outcome: impl FnOnce(&T) -> NodeOutcome,
-    ) -> Result<T, BackendError> {
+    ) -> Result<Answer<T>, BackendError> {
         let start = Instant::now();
         let pending = PendingRequest::new(self, operation, start);
         let answer = request.await.map_err(|error| error.redact(token));
-        if answer.is_ok() {
-            self.observe_server(start);
-        }
-        let outcome = answer.as_ref().map_or_else(|error| NodeOutcome::Failed(error.clone()), outcome);
+        let outcome = match &answer {
+            Ok(answer) => {
+                self.observe_server(answer, start);
+                outcome(&answer.reply)
+            }
+            Err(error) => NodeOutcome::Failed(error.clone()),
+        };
         pending.complete(&outcome);
         answer
     }
 
-    /// Tells the monitor whether the server may vote. It has just replied to a request that was `sent` then.
-    fn observe_server(&self, sent: Instant) {
-        let NodeMonitor { admission, lock, .. } = *self.monitor;
-        let standing = Standing::of(&self.node, &self.voter, admission, lock, sent);
-        self.monitor.record_standing(self.position, &standing);
+    /// Tells the monitor whether the server may vote. It has just answered a request that was `sent` then.
+    /// An answer without facts, such as that to a release, shows nothing.
+    fn observe_server<T>(&self, answer: &Answer<T>, sent: Instant) {
+        if answer.server.is_some() {
+            let NodeMonitor { admission, lock, .. } = *self.monitor;
+            self.monitor
+                .record_standing(self.position, &Standing::of(answer, &self.voter, admission, lock, sent));
+        }
     }
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would hide what the node supports")]
 #[async_trait]
 impl LockBackend for MonitoredNode {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.observe(Operation::Acquire, request.token, self.node.acquire(request), acquire_outcome).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.observe(Operation::Extend, request.token, self.node.extend(request), acquire_outcome).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         let removed = |released: &ReleaseReply| match released {
             ReleaseReply::Removed => NodeOutcome::Removed,
             _ => NodeOutcome::NotHeld,
@@ -296,7 +303,7 @@ impl LockBackend for MonitoredNode {
         self.observe(Operation::Release, request.token, self.node.release(request), removed).await
     }
 
-    async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
+    async fn replace(&self, request: Replace<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.observe(Operation::Replace, request.new, self.node.replace(request), acquire_outcome).await
     }
 
@@ -305,19 +312,20 @@ impl LockBackend for MonitoredNode {
     }
 
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
-        self.observe(Operation::Shorten, request.token, self.node.shorten(request), acquire_outcome).await
+        let shortened = self.node.shorten(request).ok_into();
+        Ok(self.observe(Operation::Shorten, request.token, shortened, acquire_outcome).await?.reply)
     }
 
     fn can_fence(&self) -> bool {
         self.node.can_fence()
     }
 
-    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
+    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<Answer<FencedReply>, BackendError> {
         self.observe(Operation::Acquire, request.token, self.node.acquire_fenced(request), fenced_outcome)
             .await
     }
 
-    async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
+    async fn raise(&self, request: Raise<'_>) -> Result<Answer<FencedReply>, BackendError> {
         let operation = if request.ttl.is_some() { Operation::Extend } else { Operation::Raise };
         self.observe(operation, request.token, self.node.raise(request), fenced_outcome).await
     }
@@ -340,9 +348,9 @@ impl LockBackend for MonitoredNode {
         self.node.annotate(request).await
     }
 
-    async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
+    async fn inspect(&self, request: Inspect<'_>) -> Result<Answer<Vec<KeyState>>, BackendError> {
         let sent = Instant::now();
-        self.node.inspect(request).await.inspect(|_| self.observe_server(sent))
+        self.node.inspect(request).await.inspect(|answer| self.observe_server(answer, sent))
     }
 
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {
@@ -359,14 +367,6 @@ impl LockBackend for MonitoredNode {
 
     fn name(&self) -> Option<&str> {
         self.node.name()
-    }
-
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.node.server()
-    }
-
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        self.node.uptime()
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Facts {
     /// The result of the trial write, which shows whether the node would store a lock.
     pub(crate) writes: Result<TrialWrite, BackendError>,
     pub(crate) server: Option<Arc<ServerInfo>>,
-    pub(crate) uptime: Result<Duration, BackendError>,
+    pub(crate) uptime: Option<Duration>,
     /// Whether the admission rules would let the server vote for a run with the default TTL.
     pub(crate) standing: Standing,
     /// How much longer the restart guard would make the server wait for a plain lock with a TTL of an hour.
@@ -140,7 +140,7 @@ impl NodeReport {
         if let (Ok(()), Some(server)) = (&self.facts.answered, &self.facts.server) {
             parts.extend(server.version.clone());
             parts.extend(role(server).map(ToOwned::to_owned));
-            parts.extend(self.uptime().map(|uptime| format!("up {}", readable(uptime))));
+            parts.extend(self.facts.uptime.map(|uptime| format!("up {}", readable(uptime))));
             let persistent = |is| if is { "append-only file" } else { "no append-only file" };
             parts.extend(server.is_persistent.map(|is| persistent(is).to_owned()));
             parts.extend(server.eviction_policy.clone());
@@ -172,17 +172,13 @@ impl NodeReport {
             "version": server.version,
             "role": role(&server),
             "run_id": server.id.as_deref(),
-            "uptime_seconds": self.uptime().map(|uptime| uptime.as_secs()),
+            "uptime_seconds": self.facts.uptime.map(|uptime| uptime.as_secs()),
             "append_only_file": server.is_persistent,
             "eviction_policy": server.eviction_policy,
             "clock_skew_ms": self.facts.skew.map(|skew| skew.ahead),
             "clock_skew_bound_ms": self.facts.skew.map(|skew| skew.bound),
             "warnings": self.warnings,
         })
-    }
-
-    fn uptime(&self) -> Option<Duration> {
-        self.facts.uptime.as_ref().ok().copied()
     }
 }
 
@@ -248,7 +244,7 @@ mod tests {
             answered: Ok(()),
             writes: Ok(TrialWrite::Accepted),
             server: Some(Arc::new(server)),
-            uptime: Ok(Duration::from_secs(3_600)),
+            uptime: Some(Duration::from_secs(3_600)),
             standing: Standing::default(),
             longest_wait: None,
             skew: Some(Skew { ahead: -1.25, bound: 0.5 }),
@@ -267,7 +263,7 @@ mod tests {
     /// Returns the facts of a node that the restart guard keeps from voting for another 12 s.
     fn guarded_facts() -> Facts {
         facts_with(|facts, _| {
-            facts.uptime = Ok(MAX_TTL - Duration::from_secs(12));
+            facts.uptime = Some(MAX_TTL - Duration::from_secs(12));
             facts.standing.no_vote = Some(error(BackendErrorKind::Transient));
             facts.standing.wait = Some(Duration::from_secs(12));
         })

@@ -4,8 +4,9 @@
 use std::time::{Duration, Instant};
 
 use redlock_redis_rs::{
-    BackendError, BackendErrorKind, LockBackend, RedisBackend,
+    BackendError, BackendErrorKind,
     admission::{Admission, NewLock, Voter},
+    node::Answer,
 };
 
 /// Whether a node's server may vote on a new lock.
@@ -20,23 +21,22 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// Judges the server that has just replied through `node`, for a new `lock`. `voter` remembers the node's
+    /// Judges the server that has just sent `answer`, for a new `lock`. `voter` remembers the node's
     /// earlier servers, and `sent` is the time of the request.
-    pub(crate) fn of(
-        node: &RedisBackend,
+    pub(crate) fn of<T>(
+        answer: &Answer<T>,
         voter: &Voter,
         rules: Admission,
         lock: NewLock,
         sent: Instant,
     ) -> Self {
-        let server = node.server();
-        let (lifetime, now) = (voter.observe(node, server.as_ref(), sent, Instant::now), Instant::now());
+        let (lifetime, now) = (voter.observe(answer, sent, Instant::now), Instant::now());
         let no_vote =
-            rules.check_new(|| node.uptime(), server.as_deref(), lifetime.as_deref(), lock, now).err();
+            rules.check_new(|| answer.uptime, answer.server.as_deref(), lifetime.as_deref(), lock, now).err();
         if no_vote.as_ref().is_none_or(|error| error.kind() != BackendErrorKind::Transient) {
             return Self { no_vote, ..Self::default() };
         }
-        let until_max_ttl = rules.max_ttl.and_then(|max_ttl| max_ttl.checked_sub(node.uptime().ok()?));
+        let until_max_ttl = rules.max_ttl.and_then(|max_ttl| max_ttl.checked_sub(answer.uptime.at_least()?));
         let wait = until_max_ttl.max(lifetime.and_then(|lifetime| rules.wait(&lifetime, lock, now)));
         Self { no_vote, wait, unmet_max_ttl: until_max_ttl.and(rules.max_ttl) }
     }

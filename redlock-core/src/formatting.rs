@@ -148,7 +148,7 @@ const PEM_QUOTES: [&str; 4] =
     ["illegal section start: ", "section end marker: ", "IllegalSectionStart ", "MissingSectionEnd "];
 /// The number of characters after which an [`Excerpt`] is truncated. Typical names and error messages are
 /// shorter.
-const MAX_EXCERPT_CHARS: usize = 400;
+const MAX_EXCERPT_CHARS: usize = 500;
 
 #[cfg(test)]
 mod tests {

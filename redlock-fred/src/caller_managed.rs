@@ -15,12 +15,12 @@ use std::{
 };
 
 use fred::{clients::Client, interfaces::ClientLike, types::Value};
-use redlock_core::{BackendError, BackendErrorKind, Runtime};
+use redlock_core::{BackendError, BackendErrorKind, Runtime, node::LocalAddress};
 use redlock_protocol::{ClientConnection, Command, Value as Reply};
 
 use crate::{
     backlog::Backlog,
-    connection::{Connection, Packed, SendResult, Sending, send_command},
+    connection::{Connection, Packed, SendResult, Sending, local_address, send_command},
 };
 
 /// A client that the caller passed to `FredBackend::over`. The caller is responsible for connecting it.
@@ -115,6 +115,10 @@ impl ClientConnection for CallerManaged {
 
     fn runtime() -> Option<Arc<dyn Runtime>> {
         Connection::runtime()
+    }
+
+    fn local_address(&self) -> Option<LocalAddress> {
+        local_address(&self.client)
     }
 }
 

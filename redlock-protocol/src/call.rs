@@ -1,7 +1,8 @@
 //! Carries out one request of a [`Node`](crate::Node), from sending its command to checking the reply.
 //!
-//! In the general case, [`Call::run`] enforces the timeout and, if necessary, probes the server for its
-//! identity and uptime. Inside it, [`Call::exchange`] sends the command over the node's [`Link`], which
+//! In the general case, [`Call::run`] enforces the timeout, and finds out which server replied if the lock
+//! manager needs to know. `probe.rs` does that for a connection that leads to one server, and `stamps.rs` for
+//! any other connection. Inside it, [`Call::exchange`] sends the command over the node's [`Link`], which
 //! connects if necessary. Most commands need none of that, so [`Call::send`] takes a shortcut for them. On
 //! both paths, [`Call::check_reply`] checks that the reply fits the command.
 //!
@@ -9,129 +10,140 @@
 //! Cluster's redirections can upset that order, so neither adapter follows them. On a fred client that the
 //! application shares, a grant must identify its request.
 
-use std::{
-    future::ready,
-    pin::{Pin, pin},
-    sync::Arc,
-    time::Duration,
-};
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use redlock_core::{BackendError, Resources};
+use redlock_core::{BackendError, Resources, node::Answer};
 
 use crate::{
     client::ClientConnection,
     command::Command,
     denial::{is_hash_denied, retryable_denial},
-    eviction_probe,
     futures::{box_cold, within},
-    known_server::{now, probe_timeout},
-    link::{Deadline, Link, NumberedReply},
-    reply::Reply,
+    link::{Deadline, Link, NO_CONNECTION, Numbered},
+    reply::{Reply, Value},
+    reports::without_report,
 };
 
-/// The state that is needed to carry out one request on one node: the link, the deadline, and whether to
-/// probe the server.
+/// The state that is needed to carry out one request on one node: the link, the deadline, and which facts the
+/// answer needs.
 pub(crate) struct Call<'a, C: ClientConnection> {
     pub(crate) link: Arc<Link<C>>,
     pub(crate) deadline: Deadline,
     /// Whether the caller drops the request at its timeout, so that the request needs no timer of its own.
     pub(crate) caller_enforces_timeout: bool,
-    /// The request's keys, if its reply counts towards a quorum. The lock manager then needs to know which
-    /// server replied, so the request may have to probe the server. The probe uses the same keys.
-    pub(crate) voting_keys: Option<&'a Resources>,
+    pub(crate) facts: Facts<'a>,
 }
 
-impl<'a, C: ClientConnection> Call<'a, C> {
+/// Whether a request's answer needs the facts about its server. A probe for those facts carries the request's
+/// keys.
+#[derive(Clone, Copy)]
+pub(crate) enum Facts<'a> {
+    Unneeded,
+    /// The request concerns a held lock. Its answer has facts only if they need no stamp, because a stamp
+    /// would double the server's time for each extension.
+    IfCheap(&'a Resources),
+    /// The request concerns a new lock, so its reply is not a vote without the facts.
+    Needed(&'a Resources),
+}
+
+impl<C: ClientConnection> Call<'_, C> {
     /// Sends a command once, and returns its reply.
     ///
     /// If the connection is ready, the command is sent directly. Without this shortcut, a lock and its unlock
     /// take 3% more instructions, as `tests/tools/instructions` counts them.
     #[allow(clippy::manual_async_fn, reason = "an `async fn` would store the large command twice")]
-    pub(crate) fn send(&self, mut command: Command<'_>) -> impl Future<Output = Result<Reply, BackendError>> {
+    pub(crate) fn send(
+        &self,
+        mut command: Command<'_>,
+    ) -> impl Future<Output = Result<Answer<Reply>, BackendError>> {
         async move {
-            let Some((number, mut connection)) = self.ready_connection(&mut command) else {
-                return box_cold(async { self.run(pin!(self.exchange(&mut command))).await }).await;
+            let Some((number, mut connection, facts)) = self.ready_connection(&mut command) else {
+                return box_cold(self.run(&mut command, checked_reply)).await;
             };
             let in_flight = self.link.in_flight(&self.deadline);
             let reply = connection.send(C::pack(&command), self.deadline.timeout).await;
             let reply = in_flight.receive(number, reply);
-            let reply =
-                self.check_reply(&command, (number, reply)).map_err(|error| self.explain_error(error))?;
-            if self.voting_keys.is_some() && self.link.has_replaced(number) {
-                // The new connection may lead to another server, which has to be probed before the reply can
-                // count.
-                return box_cold(self.run(pin!(ready(Ok(reply))))).await;
+            match self.check_reply(&command, (number, reply), checked_reply) {
+                Ok(reply) => Ok(facts.map(|()| reply)),
+                Err(error) => Err(self.explain_error(error)),
             }
-            Ok(reply)
         }
     }
 
-    /// Returns the open connection and its number, unless the request needs a timer, a probe or a new
-    /// connection.
+    /// Returns the open connection's number, the connection and its server's facts, unless the request needs
+    /// a timer, a probe, a stamp or a new connection.
     ///
     /// If the server behind that connection already knows the command's script, the command is changed to
     /// send the script's hash.
-    fn ready_connection(&self, command: &mut Command<'_>) -> Option<(u64, C)> {
+    fn ready_connection(&self, command: &mut Command<'_>) -> Option<(u64, C, Answer<()>)> {
         self.link.open_connection(self.deadline.start, |server| {
-            let is_ready = self.caller_enforces_timeout
-                && (self.voting_keys.is_none() || server.needs_no_probe(self.deadline.start));
-            if is_ready && self.script_hash(command).is_some_and(|hash| server.has_script(hash)) {
+            let facts = match self.facts {
+                _ if !self.caller_enforces_timeout => return None,
+                Facts::Unneeded => ().into(),
+                Facts::IfCheap(_) | Facts::Needed(_) => server.fresh_facts(self.deadline.start)?,
+            };
+            if self.script_hash(command).is_some_and(|hash| server.has_script(hash)) {
                 command.use_evalsha();
             }
-            is_ready
+            Some(facts)
         })
     }
 
-    /// Runs a request until its timeout, and probes the server if that is necessary.
-    ///
-    /// The request is passed pinned, because its future is large and would otherwise be copied at each level.
+    /// Sends a command once, and finds out which server replied if that is necessary. `parse` returns `None`
+    /// for a reply that does not fit the command.
     pub(crate) async fn run<T: Send>(
         &self,
-        request: Pin<&mut (impl Future<Output = Result<T, BackendError>> + Send)>,
-    ) -> Result<T, BackendError> {
-        let request = async {
-            if self.caller_enforces_timeout {
-                request.await
-            } else {
-                self.within(self.deadline.remaining(), request).await
+        command: &mut Command<'_>,
+        parse: impl FnOnce(&Command<'_>, Value) -> Option<T> + Send,
+    ) -> Result<Answer<T>, BackendError> {
+        match self.facts {
+            Facts::Unneeded => self.request(command, parse).await.1.map(Answer::from),
+            Facts::IfCheap(keys) | Facts::Needed(keys) if self.link.is_pinned() => {
+                box_cold(self.with_probe(keys, self.request(command, parse))).await
             }
-        };
-        if let Some(keys) = self.needs_probe().filter(|_| self.link.identifies_server()) {
-            return box_cold(self.with_probe(keys, request)).await;
-        }
-        let reply = request.await.map_err(|error| self.explain_error(error))?;
-        // The link may have reconnected in the meantime, and the new connection may lead to another server.
-        match self.needs_probe() {
-            Some(keys) if self.link.identifies_server() => {
-                box_cold(self.with_probe(keys, ready(Ok(reply)))).await
-            }
-            Some(keys) => {
-                box_cold(eviction_probe::refresh(&self.link, keys, probe_timeout(self.deadline.remaining())))
-                    .await;
-                Ok(reply)
-            }
-            None => Ok(reply),
+            Facts::IfCheap(_) => self.request(command, parse).await.1.map(without_report),
+            Facts::Needed(keys) => self.with_stamp(keys, command, parse).await,
         }
     }
 
+    /// Sends a command like [`exchange`](Self::exchange), and enforces the timeout unless the caller does.
+    pub(crate) async fn request<T>(
+        &self,
+        command: &mut Command<'_>,
+        parse: impl FnOnce(&Command<'_>, Value) -> Option<T>,
+    ) -> Numbered<T> {
+        // The future is large, so pin it here instead of copying it at each level.
+        let exchange = pin!(self.exchange(command, parse));
+        if self.caller_enforces_timeout {
+            return exchange.await;
+        }
+        let timed_out = || (NO_CONNECTION, Err(self.link.timed_out(self.deadline.timeout)));
+        self.within(self.deadline.remaining(), exchange).await.unwrap_or_else(timed_out)
+    }
+
     /// Sends a command and checks its reply. A script that the server already knows is sent as its hash.
-    async fn exchange(&self, command: &mut Command<'_>) -> Result<Reply, BackendError> {
+    pub(crate) async fn exchange<T>(
+        &self,
+        command: &mut Command<'_>,
+        parse: impl FnOnce(&Command<'_>, Value) -> Option<T>,
+    ) -> Numbered<T> {
         let hash = self.script_hash(command);
-        let reply = self.link.send(command, hash, &self.deadline).await;
-        self.check_reply(command, reply)
+        let (number, reply) = self.link.send(command, hash, &self.deadline).await;
+        (number, self.check_reply(command, (number, reply), parse))
     }
 
     /// Returns the hash of the command's script, if the link keeps track of which scripts its server knows.
     fn script_hash(&self, command: &Command<'_>) -> Option<&'static str> {
-        command.hash().filter(|_| self.link.identifies_server())
+        self.link.is_pinned().then(|| command.hash()).flatten()
     }
 
     /// Checks that a reply fits its command, and remembers which scripts the server has run.
-    fn check_reply(
+    fn check_reply<T>(
         &self,
         command: &Command<'_>,
-        (number, reply): NumberedReply,
-    ) -> Result<Reply, BackendError> {
+        (number, reply): Numbered,
+        parse: impl FnOnce(&Command<'_>, Value) -> Option<T>,
+    ) -> Result<T, BackendError> {
         match (&reply, self.script_hash(command)) {
             (Err(error), _) if command.is_by_hash() && is_hash_denied(error) => {
                 return Err(self.handle_denial(error));
@@ -141,41 +153,13 @@ impl<'a, C: ClientConnection> Call<'a, C> {
             }
             _ => {}
         }
-        let reply = reply?.into_reply();
-        if command.accepts(&reply) { Ok(reply) } else { Err(self.handle_unexpected_reply(number)) }
+        parse(command, reply?).ok_or_else(|| self.handle_unexpected_reply(number))
     }
 
-    /// Returns the keys to send with a probe, or `None` if this request needs no probe. A probe may be needed
-    /// if the reply counts towards a quorum, and the server is still unknown or its last answer is too old.
-    fn needs_probe(&self) -> Option<&'a Resources> {
-        self.voting_keys.filter(|_| !self.link.server(|it| it.needs_no_probe(self.deadline.start)))
-    }
-
-    /// Runs a request, and sends a probe alongside it if one is due.
-    async fn with_probe<T: Send>(
-        &self,
-        keys: &Resources,
-        request: impl Future<Output = Result<T, BackendError>> + Send,
-    ) -> Result<T, BackendError> {
-        let link = &self.link;
-        let probe = || async {
-            let server = link.destination();
-            let send = |mut command| async move { self.exchange(&mut command).await };
-            let probe = server.probe(keys, now, || link.is_connected(), send);
-            self.within(probe_timeout(self.deadline.remaining()), pin!(probe)).await
-        };
-        link.destination().run_with_probe(|| link.server(Arc::clone), probe, request).await
-    }
-
-    /// Runs a request, and fails with a timeout error if it takes longer than `limit`.
-    async fn within<T>(
-        &self,
-        limit: Duration,
-        request: impl Future<Output = Result<T, BackendError>>,
-    ) -> Result<T, BackendError> {
-        let Some(runtime) = C::runtime() else { return request.await };
-        let timed_out = || Err(self.link.timed_out(self.deadline.timeout));
-        within(&*runtime, limit, request).await.unwrap_or_else(timed_out)
+    /// Returns the future's output, or `None` if the future takes longer than `limit`.
+    pub(crate) async fn within<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
+        let Some(runtime) = C::runtime() else { return Some(future.await) };
+        within(&*runtime, limit, future).await
     }
 
     /// Handles the denial of `SET` or `EVALSHA` by a server whose probe had reported that it allows them.
@@ -190,7 +174,7 @@ impl<'a, C: ClientConnection> Call<'a, C> {
 
     /// Returns the error for a reply that does not fit its command, and stops trusting the connection with
     /// this number.
-    pub(crate) fn handle_unexpected_reply(&self, number: u64) -> BackendError {
+    fn handle_unexpected_reply(&self, number: u64) -> BackendError {
         self.link.distrust(number);
         Reply::unexpected()
     }
@@ -198,17 +182,24 @@ impl<'a, C: ClientConnection> Call<'a, C> {
     /// Adds advice to the error of a request that counts towards a quorum, if a probe has shown that the
     /// server is a Sentinel.
     pub(crate) fn explain_error(&self, error: BackendError) -> BackendError {
-        if self.voting_keys.is_some() {
-            self.link.server(|server| server.explain_error(error))
-        } else {
-            error
+        match self.facts {
+            Facts::Unneeded => error,
+            Facts::IfCheap(_) | Facts::Needed(_) => self.link.server(|server| server.explain_error(error)),
         }
     }
 }
 
+/// Returns the reply if it fits the command.
+pub(crate) fn checked_reply(command: &Command<'_>, reply: Value) -> Option<Reply> {
+    Some(reply.into_reply()).filter(|reply| command.accepts(reply))
+}
+
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicU8, Ordering};
+    use std::{
+        future::ready,
+        sync::atomic::{AtomicU8, Ordering},
+    };
 
     use futures_util::FutureExt as _;
     use redlock_core::{
@@ -218,7 +209,7 @@ mod tests {
     use tokio::sync::Notify;
 
     use super::*;
-    use crate::{Argument, Node, Value, scripts::SERVER_INFO};
+    use crate::{Argument, Node, scripts::SERVER_INFO};
 
     /// A connection to a fake server whose `run_id` is the given number.
     ///
@@ -300,25 +291,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn server_is_identified_again_when_a_successful_reply_arrives_after_a_reconnection() {
-        let (node, send_late_reply) = fake_node();
+    async fn reply_that_arrives_after_a_reconnection_has_the_facts_of_its_own_connection() {
         let (token, time) = ("0".repeat(40).parse().unwrap(), Duration::from_secs(60));
-        let [any, late, broken] = ["any", "late", "broken"].map(Resources::from);
-        let extend = |key| {
-            let mut request = Extend::new(key, &token, time, time);
-            request.caller_enforces_timeout = true;
-            node.extend(request)
-        };
-        let server = || node.server().and_then(|server| server.id.as_deref()?.parse::<u8>().ok());
-
-        extend(&any).await.unwrap();
-        assert_eq!(server(), Some(1));
-        let (extended, ()) = tokio::join!(extend(&late), async {
-            node.release(Release::new(&broken, &token, time)).await.unwrap_err();
-            node.release(Release::new(&any, &token, time)).await.unwrap();
-            assert_eq!(server(), None, "a release must not probe the server");
-            send_late_reply.notify_one();
-        });
-        assert!(extended.is_ok() && server() == Some(2));
+        let [any, late] = ["any", "late"].map(Resources::from);
+        for caller_enforces_timeout in [false, true] {
+            let (node, send_late_reply) = fake_node();
+            let server_of = async |key| {
+                let mut request = Extend::new(key, &token, time, time);
+                request.caller_enforces_timeout = caller_enforces_timeout;
+                node.extend(request).await.unwrap().server?.id.as_deref()?.parse::<u8>().ok()
+            };
+            assert_eq!(server_of(&any).await, Some(1));
+            let servers = tokio::join!(biased; server_of(&late), async {
+                assert!(!release(&node, "broken").await);
+                let second = server_of(&any).await;
+                send_late_reply.notify_one();
+                second
+            });
+            assert_eq!(servers, (Some(1), Some(2)));
+        }
     }
 }

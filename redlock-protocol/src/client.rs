@@ -57,11 +57,28 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
         None
     }
 
+    /// Returns `true` if the client library does not reveal the server's address, so that the server may be
+    /// local although [`local_address`](Self::local_address) returns `None`.
+    #[doc(hidden)] // It only adds a hint to an error.
+    fn hides_address(&self) -> bool {
+        false
+    }
+
     /// Returns `true` if the connection is already known to be closed, for example by the server.
     ///
     /// The node then reconnects before it sends the next command, unless the connection was passed to
     /// [`Node::over`](crate::Node::over). The default implementation returns `false`.
     fn is_closed(&self) -> bool {
+        false
+    }
+
+    /// Returns `true` if `error` is how the client library fails a command on a connection that was already
+    /// closed. A release that fails with such an error at its first poll counts as unsent.
+    ///
+    /// The first poll alone proves too little, because a thread can be preempted for a whole round trip.
+    #[doc(hidden)] // Only redis-rs needs it, because it cannot implement `is_closed`.
+    fn may_be_unsent(error: &BackendError) -> bool {
+        let _ = error;
         false
     }
 

@@ -51,6 +51,8 @@ pub struct Command<'a> {
     side_keys: &'static [SideKind],
     /// The arguments that follow the keys, which a script receives as `ARGV`. `None` entries are skipped.
     trailing_args: [Option<Argument<'a>>; MAX_TRAILING_ARGS],
+    /// The last argument of a [stamped](Self::stamped) script that can return its server's report.
+    fresh: Option<&'a str>,
     /// The replies that are valid for this command.
     shape: Shape,
 }
@@ -254,9 +256,18 @@ impl<'a> Command<'a> {
         Self { shape: Shape::Value, ..Self::eval(&scripts::SERVER_INFO, keys, [note, None, None]) }
     }
 
-    /// Returns the probe that reads only the server's eviction policy and memory limit.
-    pub(crate) fn eviction_info(keys: &'a Resources) -> Self {
-        Self { shape: Shape::Value, ..Self::eval(&scripts::EVICTION_INFO, keys, [None; 3]) }
+    /// Returns a variant of the command whose script also identifies its server, or `None` for a native
+    /// command.
+    ///
+    /// If `fresh` lists the servers whose reports the client has, any other server also returns its report.
+    /// [`Script::stamped`] describes the list and the reply.
+    pub(crate) fn stamped(self, fresh: Option<&'a str>) -> Option<Self> {
+        Some(Self { script: Some(self.script?.stamped(fresh.is_some())), fresh, ..self })
+    }
+
+    /// Returns a stamped command that only asks the server that stores `keys` for its report.
+    pub(crate) fn stamped_report(keys: &'a Resources) -> Self {
+        Self { fresh: Some(""), ..Self::eval(scripts::NOTHING.stamped(true), keys, [None; 3]) }
     }
 
     /// Returns a plain `INFO` command, which probes the server without a script. Some proxies close the
@@ -357,13 +368,17 @@ impl<'a> Command<'a> {
             keys,
             side_keys: &[],
             trailing_args: [None; MAX_TRAILING_ARGS],
+            fresh: None,
             shape: Shape::Vote,
         }
     }
 
-    /// Returns the SHA-1 hash of the command's script, or `None` for a native command.
+    /// Returns the SHA-1 hash of the command's script, or `None` if the command is never sent by its hash.
+    ///
+    /// An inspection is always sent in full, because the `redlock` command does not resend it if the server
+    /// has flushed its scripts.
     pub(crate) fn hash(&self) -> Option<&'static str> {
-        self.script.map(Script::hash)
+        self.script.filter(|_| self.shape != Shape::Any).map(Script::hash)
     }
 
     /// Makes the command send its script's hash instead of the text. The server must already have the script.
@@ -410,13 +425,15 @@ impl<'a> Command<'a> {
         for kind in self.side_keys {
             self.keys.iter().for_each(|key| take(Argument::Side(SideKey::new(key, *kind))));
         }
-        self.trailing_args.iter().flatten().copied().for_each(take);
+        self.trailing_args.iter().flatten().copied().for_each(&mut take);
+        self.fresh.map(Argument::Text).into_iter().for_each(take);
     }
 
     /// Returns the number of [arguments](Self::arguments). The command's name is not counted.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.first_key() + self.number_of_keys() + self.trailing_args.iter().flatten().count()
+        let after_keys = self.trailing_args.iter().flatten().count() + usize::from(self.fresh.is_some());
+        self.first_key() + self.number_of_keys() + after_keys
     }
 
     fn number_of_keys(&self) -> usize {

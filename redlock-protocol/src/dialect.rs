@@ -9,7 +9,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use redlock_core::{
     BackendError, Resources,
-    node::{Acquire, AcquireReply, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, Release, ReleaseReply},
 };
 
 use crate::{
@@ -67,9 +67,9 @@ impl Dialect {
         &self,
         request: &Acquire<'a>,
         send: impl Fn(Command<'a>) -> F + Send + Sync,
-    ) -> Result<AcquireReply, BackendError>
+    ) -> Result<Answer<AcquireReply>, BackendError>
     where
-        F: Future<Output = Result<Reply, BackendError>> + Send,
+        F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
         let is_native = may_be_native && self.removal().is_some();
@@ -83,9 +83,9 @@ impl Dialect {
         let name = command.name();
         let denial = match send(command).await {
             Ok(reply) if is_native => {
-                return reply.acquired_natively(request.token, request.names_holder);
+                return reply.try_map(|reply| reply.acquired_natively(request.token, request.names_holder));
             }
-            Ok(reply) => return reply.acquired(),
+            Ok(reply) => return reply.try_map(|reply| reply.acquired()),
             Err(error) if may_be_native && is_denied(name, &error) => error,
             Err(error) => return Err(error),
         };
@@ -102,9 +102,9 @@ impl Dialect {
         &self,
         request: &Release<'a>,
         send: impl Fn(Command<'a>) -> F + Send + Sync,
-    ) -> Result<ReleaseReply, BackendError>
+    ) -> Result<Answer<ReleaseReply>, BackendError>
     where
-        F: Future<Output = Result<Reply, BackendError>> + Send,
+        F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
         let last_removal = self.removal().filter(|_| may_be_native);
@@ -112,7 +112,7 @@ impl Dialect {
             |removal: Option<Removal>, error: &_| is_denied(removal.map_or("EVAL", Removal::name), error);
         let denial = match send(Command::release_by(request, last_removal)).await {
             Err(error) if may_be_native && is_denied(last_removal, &error) => error,
-            reply => return reply?.released(),
+            reply => return reply?.try_map(|reply| reply.released()),
         };
         for removal in
             [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != last_removal)
@@ -122,7 +122,7 @@ impl Dialect {
                 reply => {
                     let reply = reply?;
                     *self.removal() = removal;
-                    return reply.released();
+                    return reply.try_map(|reply| reply.released());
                 }
             }
         }
@@ -147,10 +147,10 @@ async fn find_removal<'a, F>(
     send: impl Fn(Command<'a>) -> F + Send + Sync,
 ) -> Result<Option<Removal>, BackendError>
 where
-    F: Future<Output = Result<Reply, BackendError>> + Send,
+    F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
 {
     for removal in [Removal::Delifeq, Removal::Delex] {
-        match send(Command::probe_removal(keys, removal)).await.and_then(|reply| reply.released()) {
+        match send(Command::probe_removal(keys, removal)).await.and_then(|answer| answer.reply.released()) {
             Ok(_) => return Ok(Some(removal)),
             Err(error) if is_denied(removal.name(), &error) => {}
             Err(error) => return Err(error),
@@ -232,7 +232,7 @@ mod tests {
             let (resources, token) = ("a".into(), token(digit));
             let request = Acquire::new(&resources, &token, SECOND, SECOND);
             let acquired = self.dialect.send_acquire(&request, async |command| self.send(command)).await;
-            self.with_log(acquired.map(|reply| reply == AcquireReply::Granted))
+            self.with_log(acquired.map(|answer| answer.reply == AcquireReply::Granted))
         }
 
         /// Tries to release the lock with a lock token made of `digit`. Returns whether the key was removed,
@@ -241,11 +241,11 @@ mod tests {
             let (resources, token) = ("a".into(), token(digit));
             let request = Release::new(&resources, &token, SECOND);
             let released = self.dialect.send_release(&request, async |command| self.send(command)).await;
-            self.with_log(released.map(|reply| reply == ReleaseReply::Removed))
+            self.with_log(released.map(|answer| answer.reply == ReleaseReply::Removed))
         }
 
-        fn send(&self, command: Command<'_>) -> Result<Reply, BackendError> {
-            self.server.lock().unwrap().run(command)
+        fn send(&self, command: Command<'_>) -> Result<Answer<Reply>, BackendError> {
+            self.server.lock().unwrap().run(command).map(Answer::from)
         }
 
         fn with_log<T>(

@@ -287,6 +287,16 @@ const NOT_LOGGED_IN: [&str; 1] = ["NOAUTH"];
 /// A server accepts only short commands from a client that has not authenticated, so a script causes this
 /// `ERR` message instead of `NOAUTH`.
 const NOT_LOGGED_IN_TEXTS: [&str; 1] = ["protocol error: unauthenticated"];
+/// Returns `true` if a command has failed because its key holds a value of another type. Such a key cannot
+/// hold a lock token.
+pub(crate) fn is_wrong_type(error: &BackendError) -> bool {
+    let text = error.message().to_ascii_lowercase();
+    error.kind() == BackendErrorKind::Rejected
+        && ["wrongtype operation against a key", DELEX_WRONG_TYPE].iter().any(|phrase| text.contains(phrase))
+}
+
+/// `DELEX` sends this error instead of `WRONGTYPE` if the key is not a string.
+const DELEX_WRONG_TYPE: &str = "key should be of string type";
 /// The start of a `FENCE` error on Garnet, which puts `ERR` in front of the errors that a script returns.
 const GARNET_FENCE: &str = "ERR FENCE ";
 /// The codes of errors that persist until the configuration or the request changes.
@@ -316,8 +326,7 @@ const PERMANENT_TEXTS: [&str; 17] = [
     "could not find scripting engine",
     // Valkey Clusters before version 9 and all Redis Clusters refuse `SELECT` with any database other than 0.
     "not allowed in cluster mode",
-    // `DELEX` sends this error instead of `WRONGTYPE` if the key is not a string.
-    "key should be of string type",
+    DELEX_WRONG_TYPE,
     // Redis 6.2 sends this error if it replicates whole scripts instead of their effects
     // (`lua-replicate-commands no`), and a script writes after calling a command such as `TIME`.
     "write commands not allowed after non deterministic commands",

@@ -12,7 +12,7 @@ pub use super::{
     reply::Reply,
     watcher::{TrackedConnection, Watcher},
 };
-use crate::{command::Command, info::ServerAnswer, reply};
+use crate::{command::Command, info::Report, reply};
 use redlock_core::node::{KeyState, ServerInfo};
 
 pub fn accepts(command: &Command<'_>, reply: &Reply) -> bool {
@@ -30,6 +30,6 @@ pub fn parse_info(
     answered: Instant,
     now: Instant,
 ) -> (Arc<ServerInfo>, Option<Duration>) {
-    let answer = ServerAnswer::parse(reply, asked, answered);
-    (answer.info.clone(), answer.uptime(now))
+    let report = Report::parse(reply, asked, answered);
+    (report.info.clone(), report.facts(now).uptime.at_least())
 }

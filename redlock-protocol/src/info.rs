@@ -9,26 +9,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_core::node::{Note, ServerClock, ServerInfo, ServerRole, StartedFrom};
+use redlock_core::{
+    BackendErrorKind,
+    node::{Answer, Note, ServerClock, ServerInfo, ServerRole, StartedFrom, Uptime},
+};
 
-use crate::scripts::INFO_REFUSED_PREFIX;
+use crate::{denial::is_permission_error, error::classify, scripts::INFO_REFUSED_PREFIX};
 
 /// The details that a server reported about itself, such as its identity, role and uptime.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ServerAnswer {
+pub(crate) struct Report {
     pub(crate) info: Arc<ServerInfo>,
-    /// A lower bound on the server's uptime at the time `answered`, if the server reported its uptime.
-    pub(crate) uptime: Option<Duration>,
-    /// Whether the server reported a negative uptime, because its wall clock has been set back.
-    pub(crate) is_uptime_negative: bool,
+    /// The server's uptime at the time `answered`.
+    uptime: Uptime,
     /// When the probe's reply arrived.
-    pub(crate) answered: Instant,
-    /// Whether the server forbids `INFO` in scripts, so that a plain `INFO` command gave this answer.
-    pub(crate) forbids_info_in_scripts: bool,
+    answered: Instant,
+    /// Why the probe's script could not read the sections of `INFO` that a vote needs, if it could not.
+    pub(crate) refusal: Option<Refusal>,
     /// Whether the server is a Redis Sentinel, which cannot store locks.
     pub(crate) is_sentinel: bool,
-    /// Whether the server refused to report its `INFO` fields, so that its identity and uptime are unknown.
-    pub(crate) is_hidden: bool,
     /// Whether a lock can be acquired without a script: the server supports `SET` with `NX` and `GET`, and
     /// the Redis user may call it.
     pub(crate) has_set: bool,
@@ -39,7 +38,35 @@ pub(crate) struct ServerAnswer {
     pub(crate) denies_notes: bool,
 }
 
-impl ServerAnswer {
+/// The reason why a script cannot call `INFO`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The Redis user lacks a permission.
+    Permission,
+    /// The command has been renamed or removed.
+    UnknownCommand,
+    /// The server allows `INFO` only outside scripts. Redis Cloud is such a server: its proxy answers a plain
+    /// `INFO`, with an uptime of years.
+    InScripts,
+}
+
+impl Refusal {
+    /// Returns the refusal that a script reports in the first line of `reply`, if there is one.
+    pub(crate) fn of(reply: &str) -> Option<Self> {
+        // Dragonfly keeps the dash that begins an error reply.
+        let reason = reply.lines().next()?.strip_prefix(INFO_REFUSED_PREFIX)?.trim_prefix('-');
+        let is_unknown = reason.to_ascii_lowercase().contains("unknown redis command");
+        Some(if is_permission_error(reason) {
+            Self::Permission
+        } else if is_unknown || classify(reason).kind == BackendErrorKind::Rejected {
+            Self::UnknownCommand
+        } else {
+            Self::InScripts
+        })
+    }
+}
+
+impl Report {
     /// Parses a server's reply to [`Command::server_info`](crate::Command::server_info).
     ///
     /// `asked` is the time just before the command was sent, and `answered` is the time just after the reply
@@ -72,62 +99,73 @@ impl ServerAnswer {
         info.may_have_late_file = has_rewritten_file(field);
         info.started_from = parse_started_from(field);
         info.clock = clock.map(|micros| ServerClock::new(Duration::from_micros(micros), asked, answered));
-        let seconds = field("uptime_in_seconds").and_then(|seconds| seconds.parse::<i64>().ok());
         // Depending on the server, the field is named `redis_mode` or `server_mode`, so match only the
         // suffix.
         let is_sentinel = text.lines().any(|line| line.trim_end().ends_with("_mode:sentinel"));
-        Self {
+        let report = Self {
             info: Arc::new(info),
-            uptime: seconds.and_then(uptime_bound),
-            is_uptime_negative: seconds.is_some_and(i64::is_negative),
+            uptime: uptime_from(field("uptime_in_seconds")),
             answered,
-            forbids_info_in_scripts: false,
+            refusal: None,
             is_sentinel,
-            is_hidden: reply.starts_with(INFO_REFUSED_PREFIX.as_bytes()),
             has_set: field("set").is_some(),
             takes_hashes: field("evalsha").is_some(),
             denies_notes: field("no_notes").is_some(),
-        }
+        };
+        report.with_refusal(Refusal::of(&text))
     }
 
-    /// Returns the answer that is recorded for a server that refuses to report anything about itself.
-    pub(crate) fn hidden(now: Instant) -> Self {
-        Self::parse(INFO_REFUSED_PREFIX.as_bytes(), now, now)
+    /// Returns the report of a server that has told nothing but this `refusal`.
+    pub(crate) fn refused(refusal: Refusal, now: Instant) -> Self {
+        Self::parse(b"", now, now).with_refusal(Some(refusal))
     }
 
-    /// Parses the reply to [`Command::eviction_info`](crate::Command::eviction_info).
-    pub(crate) fn parse_eviction(reply: &[u8], now: Instant) -> Self {
-        let Self { info: reported, is_hidden, .. } = Self::parse(reply, now, now);
-        let mut info = ServerInfo::default();
-        (info.eviction_policy, info.max_memory) = (reported.eviction_policy.clone(), reported.max_memory);
-        Self { info: Arc::new(info), is_hidden, ..Self::hidden(now) }
+    /// Parses the reply to a plain `INFO` command, which followed a script that got this `refusal`.
+    ///
+    /// The server's `run_id` is discarded, because the reply may come from a proxy in front of several
+    /// servers, and so may not identify the server that stores the lock.
+    pub(crate) fn parse_plain(
+        reply: &[u8],
+        refusal: Option<Refusal>,
+        asked: Instant,
+        answered: Instant,
+    ) -> Self {
+        let mut report = Self::parse(reply, asked, answered).with_refusal(refusal);
+        report.info_mut().id = None;
+        report
     }
 
-    /// Records that the server hides its details because the Redis user may not call `INFO`.
-    pub(crate) fn denied(mut self) -> Self {
-        Arc::make_mut(&mut self.info).is_denied = true;
-        self
+    /// Applies a refusal. Only a server that forbids `INFO` in scripts keeps its vote, but not its uptime.
+    fn with_refusal(mut self, refusal: Option<Refusal>) -> Self {
+        let Some(refusal) = refusal else { return self };
+        self.info_mut().is_denied = refusal != Refusal::InScripts;
+        let uptime = Uptime::Unavailable(match refusal {
+            Refusal::Permission => "cannot determine the server's uptime; grant +info to the Redis user",
+            Refusal::UnknownCommand => "cannot determine the server's uptime, because the server lacks INFO",
+            Refusal::InScripts => {
+                "cannot determine the server's uptime, because the server forbids INFO in scripts (a plain INFO \
+                 could report a proxy's uptime)"
+            }
+        });
+        // A user who may read only the section with the uptime keeps the restart guard.
+        let is_known = refusal == Refusal::Permission && self.uptime.at_least().is_some();
+        Self { refusal: Some(refusal), uptime: if is_known { self.uptime } else { uptime }, ..self }
     }
 
-    /// Parses the reply to a plain `INFO` command. The server's `run_id` is discarded, because the reply may
-    /// come from a proxy in front of several servers, and so may not identify the server that stores the
-    /// lock.
-    pub(crate) fn parse_plain(reply: &[u8], asked: Instant, answered: Instant) -> Self {
-        let mut answer = Self::parse(reply, asked, answered);
-        Arc::make_mut(&mut answer.info).id = None;
-        answer
+    pub(crate) fn info_mut(&mut self) -> &mut ServerInfo {
+        Arc::make_mut(&mut self.info)
     }
 
-    /// Records that the server forbids `INFO` in scripts, and discards the uptime. Redis Cloud is such a
-    /// server: its proxy answers `INFO`, with an uptime of years.
-    pub(crate) fn without_info_in_scripts(self) -> Self {
-        Self { uptime: None, forbids_info_in_scripts: true, ..self }
-    }
-
-    /// Returns a lower bound on the server's uptime at `now`, by adding the time since the probe's reply to
-    /// the reported uptime.
-    pub(crate) fn uptime(&self, now: Instant) -> Option<Duration> {
-        self.uptime.map(|uptime| uptime.saturating_add(now.saturating_duration_since(self.answered)))
+    /// Returns the server's facts at `now`, by adding the time since the probe's reply to the reported
+    /// uptime.
+    pub(crate) fn facts(&self, now: Instant) -> Answer<()> {
+        let uptime = match self.uptime {
+            Uptime::AtLeast(uptime) => {
+                Uptime::AtLeast(uptime.saturating_add(now.saturating_duration_since(self.answered)))
+            }
+            unknown => unknown,
+        };
+        Answer::new((), Some(self.info.clone()), uptime)
     }
 }
 
@@ -178,12 +216,18 @@ fn parse_started_from<'a>(field: impl Fn(&str) -> Option<&'a str>) -> Option<Sta
     Some(if had_keys { StartedFrom::Snapshot } else { StartedFrom::Nothing })
 }
 
-/// Converts `uptime_in_seconds` into a lower bound on the server's uptime, or `None` if it is negative.
+/// Converts the value of `uptime_in_seconds` into a lower bound on the server's uptime.
 ///
 /// The server subtracts two wall clock times that are truncated to whole seconds, so its result can be up to
 /// 1 s too high. This function therefore subtracts 1 s.
-fn uptime_bound(seconds: i64) -> Option<Duration> {
-    Some(Duration::from_secs(u64::try_from(seconds).ok()?.saturating_sub(1)))
+pub(crate) fn uptime_from(seconds: Option<&str>) -> Uptime {
+    match seconds.and_then(|seconds| seconds.parse::<i64>().ok()).map(u64::try_from) {
+        Some(Ok(seconds)) => Uptime::AtLeast(Duration::from_secs(seconds.saturating_sub(1))),
+        Some(Err(_)) => {
+            Uptime::Unreliable("cannot determine the server's uptime, because its clock has been set back")
+        }
+        None => Uptime::Unavailable("cannot determine the server's uptime, because INFO does not report it"),
+    }
 }
 
 /// The number of hexadecimal digits in a `run_id`.
@@ -203,9 +247,9 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn parse(reply: &str) -> ServerAnswer {
+    fn parse(reply: &str) -> Report {
         let now = now();
-        ServerAnswer::parse(reply.as_bytes(), now, now)
+        Report::parse(reply.as_bytes(), now, now)
     }
 
     #[test]
@@ -216,7 +260,7 @@ mod tests {
              role:master\nmaster_replid2:{}\r\nmaxmemory:7\nmaxmemory_policy:volatile-lru\naof_enabled:0",
             "0".repeat(40)
         );
-        let answer = ServerAnswer::parse(reply.as_bytes(), asked, answered);
+        let answer = Report::parse(reply.as_bytes(), asked, answered);
         let since_epoch = Duration::from_micros(1_700_000_000_000_001);
         let mut expected = ServerInfo::default();
         expected.id = Some(ID.into());
@@ -228,8 +272,8 @@ mod tests {
         expected.is_persistent = Some(false);
         expected.clock = Some(ServerClock::new(since_epoch, asked, answered));
         assert_eq!(*answer.info, expected);
-        assert_eq!(answer.uptime(answered), Some(s(60)));
-        let plain = ServerAnswer::parse_plain(reply.as_bytes(), asked, answered);
+        assert_eq!(answer.facts(answered).uptime, Uptime::AtLeast(s(60)));
+        let plain = Report::parse_plain(reply.as_bytes(), None, asked, answered);
         expected.id = None;
         assert_eq!((&*plain.info, plain.uptime), (&expected, answer.uptime));
     }
@@ -281,9 +325,9 @@ mod tests {
     fn missing_or_malformed_fields_are_unknown() {
         for reply in ["", "no field", "run_id:0\nuptime_in_seconds:soon\nserver_time_usec:-1"] {
             let answer = parse(reply);
-            assert_eq!((&*answer.info, answer.uptime(now())), (&ServerInfo::default(), None), "{reply}");
+            assert_eq!((&*answer.info, answer.uptime.at_least()), (&ServerInfo::default(), None), "{reply}");
         }
-        let answer = ServerAnswer::parse(&[0xff; 40], now(), now());
+        let answer = Report::parse(&[0xff; 40], now(), now());
         assert_eq!(*answer.info, ServerInfo::default());
     }
 
@@ -299,6 +343,35 @@ mod tests {
     }
 
     #[test]
+    fn every_refusal_denies_the_vote_unless_only_scripts_may_not_call_info() {
+        use Refusal::{InScripts, Permission, UnknownCommand};
+
+        for (reason, refusal, advice) in [
+            ("NOPERM INFO\nset:1", Permission, "grant +info"),
+            ("-NOPERM u has no ACL permissions", Permission, "grant +info"),
+            (
+                "@user_script: 9: The user executing the script can't run this command",
+                Permission,
+                "grant +info",
+            ),
+            ("ERR unknown command INFO", UnknownCommand, "lacks INFO"),
+            ("@user_script: 9: Unknown Redis command called from Lua script", UnknownCommand, "lacks INFO"),
+            ("ERR This Redis command is not allowed from script", InScripts, "forbids INFO in scripts"),
+        ] {
+            let report = parse(&format!("refused:{reason}"));
+            assert_eq!(
+                (report.refusal, report.info.is_denied),
+                (Some(refusal), refusal != InScripts),
+                "{reason}"
+            );
+            assert!(
+                matches!(report.uptime, Uptime::Unavailable(text) if text.contains(advice)),
+                "{report:?}"
+            );
+        }
+    }
+
+    #[test]
     fn malformed_or_placeholder_run_ids_are_rejected() {
         assert!(is_run_id(ID));
         for text in
@@ -311,14 +384,14 @@ mod tests {
     #[test]
     fn uptime_is_never_overestimated() {
         for (seconds, lower_bound) in [(0, 0), (1, 0), (2, 1), (100, 99)] {
-            assert_eq!(uptime_bound(seconds), Some(s(lower_bound)), "{seconds}");
+            assert_eq!(uptime_from(Some(&seconds.to_string())), Uptime::AtLeast(s(lower_bound)), "{seconds}");
         }
         let set_back = parse("uptime_in_seconds:-5");
-        assert_eq!((set_back.uptime, set_back.is_uptime_negative), (None, true));
+        assert!(matches!(set_back.uptime, Uptime::Unreliable(_)));
         let answer = parse("uptime_in_seconds:11");
-        assert_eq!(answer.uptime(answer.answered + s(5)), Some(s(15)));
+        assert_eq!(answer.facts(answer.answered + s(5)).uptime, Uptime::AtLeast(s(15)));
         let longest = parse(&format!("uptime_in_seconds:{}", i64::MAX));
-        assert!(longest.uptime(longest.answered + s(5)) >= Some(s(u64::MAX / 2 - 1)));
+        assert!(longest.facts(longest.answered + s(5)).uptime.at_least() >= Some(s(u64::MAX / 2 - 1)));
     }
 
     #[test]

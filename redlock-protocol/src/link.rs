@@ -1,8 +1,8 @@
 //! Manages a node's connection to its server.
 //!
 //! A [`Link`] connects when the first command is sent, and reconnects when the connection breaks or becomes
-//! unresponsive. Commands that arrive while it is connecting wait in a FIFO queue. Connections are numbered
-//! from 1, and each reply carries the number of its connection, so that a late error from an old connection
+//! unresponsive. Commands that arrive while it is connecting wait in a FIFO queue. Connections are numbered,
+//! and each reply carries the number of its connection, so that a late error from an old connection
 //! cannot close the current connection. The submodule `connecting` opens the connections.
 //!
 //! If a failover moves an address to a new primary, the old connection stays open until the old primary has
@@ -29,6 +29,7 @@ use crate::{
     error::{Connection, classify, of_request},
     known_server::{KnownServer, now},
     reply::Value,
+    reports::{FirstReply, Reports},
     watcher::Watcher,
 };
 
@@ -64,18 +65,21 @@ pub(crate) struct Link<C: ClientConnection> {
     pub(crate) dialect: Dialect,
     /// The source of release notifications from this server, or `None` if the node cannot watch keys.
     pub(crate) watcher: Option<Arc<Watcher>>,
+    /// The reports of the servers behind a Cluster or a caller-managed connection.
+    pub(crate) reports: Reports,
+    /// When a plain `INFO` last failed, which may have closed its connection.
+    pub(crate) plain_info_failed: Mutex<Option<Instant>>,
 }
 
 /// The mutable state of a [`Link`].
 struct State<C: ClientConnection> {
     connection: ConnectionState<C>,
-    /// The number of connections that have been opened so far, which is also the number of the latest
-    /// connection.
-    connection_count: u64,
+    /// The number of the latest connection, or `NO_CONNECTION` if none has been opened yet.
+    latest: u64,
     /// What is known about the server behind the latest connection.
     server: Arc<KnownServer>,
-    /// The record that becomes `server` when the next connection opens. A probe that is queued for that
-    /// connection stores its result here.
+    /// The record that becomes `server` when the next connection opens. It notes that a probe is queued for
+    /// that connection.
     next_server: Arc<KnownServer>,
     /// The backoff between connection attempts, and the detection of an unresponsive connection.
     reconnect: Reconnect,
@@ -101,19 +105,19 @@ struct QueuedCommand<C: ClientConnection> {
     packed: C::Packed,
     deadline: Deadline,
     /// The channel that delivers the reply. It is cancelled if the command's caller stops waiting.
-    sender: Sender<NumberedReply>,
+    sender: Sender<Numbered>,
 }
 
 /// The number of the connection over which a command was sent, and the reply. The number is `NO_CONNECTION`
 /// if the command was never sent or its task was dropped.
-pub(crate) type NumberedReply = (u64, Result<Value, BackendError>);
+pub(crate) type Numbered<T = Value> = (u64, Result<T, BackendError>);
 
 /// The two ways in which a command can reach the server: immediately, or after the link has connected.
 enum Route<C: ClientConnection> {
     /// The command can be sent at once, over the connection with this number.
     Open { number: u64, connection: C, packed: C::Packed },
     /// The command has been queued until a connection is made, and its reply will arrive on this channel.
-    Queued(Receiver<NumberedReply>),
+    Queued(Receiver<Numbered>),
 }
 
 /// A request's time limit, stored as the request's start time and its timeout.
@@ -138,50 +142,60 @@ impl Deadline {
 impl<C: ClientConnection> Link<C> {
     /// Creates a link that calls `connect` when the first command is sent, and again whenever it has to
     /// reconnect.
-    pub(crate) fn new(connect: Connect<C>, leads_to: LeadsTo, watcher: Option<Arc<Watcher>>) -> Self {
-        Self::from_parts(Some(connect), ConnectionState::Closed, 0, leads_to, watcher)
+    pub(crate) fn new(
+        connect: Connect<C>,
+        leads_to: LeadsTo,
+        watcher: Option<Arc<Watcher>>,
+        first_reply: Arc<FirstReply>,
+    ) -> Self {
+        let link = Self::from_parts(ConnectionState::Closed, NO_CONNECTION, leads_to, first_reply);
+        Self { connect: Some(connect), watcher, ..link }
     }
 
     /// Creates a link that uses a caller-managed connection, and never replaces that connection.
-    pub(crate) fn caller_managed(connection: C, leads_to: LeadsTo, connecting_on: Arc<ConnectingOn>) -> Self {
-        let link = Self::from_parts(None, ConnectionState::Open(connection), 1, leads_to, None);
+    pub(crate) fn caller_managed(
+        connection: C,
+        leads_to: LeadsTo,
+        connecting_on: Arc<ConnectingOn>,
+        first_reply: Arc<FirstReply>,
+    ) -> Self {
+        let link = Self::from_parts(ConnectionState::Open(connection), 1, leads_to, first_reply);
         Self { connecting_on: Some(connecting_on), ..link }
     }
 
     fn from_parts(
-        connect: Option<Connect<C>>,
         connection: ConnectionState<C>,
-        connection_count: u64,
+        latest: u64,
         leads_to: LeadsTo,
-        watcher: Option<Arc<Watcher>>,
+        first_reply: Arc<FirstReply>,
     ) -> Self {
-        let (server, reconnect) = (Arc::<KnownServer>::default(), Reconnect::new());
-        let next_server = server.for_next_connection();
         let state = State {
             connection,
-            connection_count,
-            server,
-            next_server,
-            reconnect,
+            latest,
+            server: Arc::default(),
+            next_server: Arc::default(),
+            reconnect: Reconnect::new(),
             untrusted_up_to: NO_CONNECTION,
             connect_error: None,
         };
         let dialect = if leads_to == LeadsTo::Cluster { Dialect::scripts() } else { Dialect::new() };
         Self {
-            connect,
+            connect: None,
             connecting_on: None,
             leads_to,
             state: Mutex::new(state),
             overdue_attempt: Default::default(),
             dialect,
-            watcher,
+            watcher: None,
+            reports: Reports::new(first_reply),
+            plain_info_failed: Mutex::default(),
         }
     }
 
     /// Returns `true` if the link has ever connected. This is always the case for a caller-managed
     /// connection.
     pub(crate) fn has_connected(&self) -> bool {
-        self.state().connection_count > 0
+        self.state().latest != NO_CONNECTION
     }
 
     /// Calls `read` with what is known about the server behind the latest connection.
@@ -189,6 +203,13 @@ impl<C: ClientConnection> Link<C> {
     /// The link's state is locked during the call, so `read` must not use the link.
     pub(crate) fn server<T>(&self, read: impl FnOnce(&Arc<KnownServer>) -> T) -> T {
         read(&self.state().server)
+    }
+
+    /// Returns the record of the server behind the connection with this number, unless a newer connection has
+    /// replaced that connection.
+    pub(crate) fn server_behind(&self, number: u64) -> Option<Arc<KnownServer>> {
+        let state = self.state();
+        (number != NO_CONNECTION && number == state.latest).then(|| state.server.clone())
     }
 
     /// Returns the record of the server that a command would reach if it were sent now. If no connection is
@@ -208,11 +229,11 @@ impl<C: ClientConnection> Link<C> {
         matches!(self.state().connection, ConnectionState::Open(_))
     }
 
-    /// Returns `true` if the link probes its server for more than the eviction policy.
+    /// Returns `true` if each of the link's connections leads to the same server process for as long as it
+    /// lasts.
     ///
-    /// An identity and an uptime are useful only if the connection always leads to the same server. A Cluster
-    /// connection leads to many servers, and a caller-managed connection can reconnect unnoticed.
-    pub(crate) fn identifies_server(&self) -> bool {
+    /// A Cluster connection leads to many servers, and a caller-managed connection can reconnect unnoticed.
+    pub(crate) fn is_pinned(&self) -> bool {
         self.leads_to == LeadsTo::Server && !self.is_caller_managed()
     }
 
@@ -257,7 +278,7 @@ impl<C: ClientConnection> Link<C> {
         let mut state = self.state();
         if !self.is_caller_managed() {
             state.untrusted_up_to = state.untrusted_up_to.max(number);
-            if number == state.connection_count && matches!(state.connection, ConnectionState::Open(_)) {
+            if number == state.latest && matches!(state.connection, ConnectionState::Open(_)) {
                 state.connection = ConnectionState::Closed;
             }
         } else if let ConnectionState::Open(connection) = &state.connection {
@@ -276,7 +297,7 @@ impl<C: ClientConnection> Link<C> {
         command: &mut Command<'_>,
         hash: Option<&str>,
         deadline: &Deadline,
-    ) -> NumberedReply {
+    ) -> Numbered {
         let route = match self.route(command, hash, *deadline) {
             Ok(route) => route,
             Err(error) => return (NO_CONNECTION, Err(error)),
@@ -294,24 +315,19 @@ impl<C: ClientConnection> Link<C> {
         (number, in_flight.receive(number, reply))
     }
 
-    /// Returns the open connection and its number, if there is one and `accept` returns `true` for its
-    /// server.
-    pub(crate) fn open_connection(
+    /// Returns the number of the open connection, the connection, and what `accept` returns for its server.
+    /// Returns `None` if there is no open connection, or `accept` returns `None`.
+    pub(crate) fn open_connection<T>(
         &self,
         now: Instant,
-        accept: impl FnOnce(&KnownServer) -> bool,
-    ) -> Option<(u64, C)> {
+        accept: impl FnOnce(&KnownServer) -> Option<T>,
+    ) -> Option<(u64, C, T)> {
         if self.is_orphaned() {
             return None;
         }
         let state = self.state();
-        let connection = self.usable_connection(&state, now).filter(|_| accept(&state.server))?;
-        Some((state.connection_count, connection.clone()))
-    }
-
-    /// Returns whether a newer connection has replaced the connection with this number.
-    pub(crate) fn has_replaced(&self, number: u64) -> bool {
-        self.state().connection_count != number
+        let (connection, accepted) = (self.usable_connection(&state, now)?, accept(&state.server)?);
+        Some((state.latest, connection.clone(), accepted))
     }
 
     /// Returns the guard for a command that is about to be sent. Pass the command's reply to the guard.
@@ -331,7 +347,7 @@ impl<C: ClientConnection> Link<C> {
         }
         let mut state = self.state();
         if let Some(connection) = self.usable_connection(&state, deadline.start) {
-            let (number, connection) = (state.connection_count, connection.clone());
+            let (number, connection) = (state.latest, connection.clone());
             if hash.is_some_and(|hash| state.server.has_script(hash)) {
                 command.use_evalsha();
             }
@@ -383,7 +399,7 @@ impl<C: ClientConnection> Link<C> {
             connecting_on.record(reply.is_ok());
         }
         let mut state = self.state();
-        let is_replaced = number != state.connection_count;
+        let is_replaced = number != state.latest;
         if number != NO_CONNECTION && number <= state.untrusted_up_to {
             let message = "reply discarded: it may belong to another request";
             return Err(BackendError::new(BackendErrorKind::Indeterminate, message));
@@ -475,8 +491,8 @@ fn closed_error() -> BackendError {
     BackendError::new(BackendErrorKind::Indeterminate, "the connection was closed").disconnected()
 }
 
-/// The connection number that means "no connection". Real connections are numbered from 1.
-const NO_CONNECTION: u64 = 0;
+/// The connection number that means "no connection". Real connections have positive numbers.
+pub(crate) const NO_CONNECTION: u64 = 0;
 
 #[cfg(test)]
 mod tests;

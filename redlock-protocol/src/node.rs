@@ -5,6 +5,7 @@
 
 use std::{
     fmt,
+    future::poll_fn,
     pin::pin,
     sync::{
         Arc,
@@ -16,21 +17,22 @@ use std::{
 use async_trait::async_trait;
 use futures_util::TryFutureExt as _;
 use redlock_core::{
-    BackendError, BackendErrorKind, LockBackend, PerRuntime, Resources,
+    BackendError, BackendErrorKind, LockBackend, PerRuntime,
     node::{
-        Acquire, AcquireFenced, AcquireReply, Annotate, ConnectingOn, Extend, FencedReply, HoldBack, Inspect,
-        KeyState, Raise, Release, ReleaseReply, Replace, ServerInfo, Shorten, Watch,
+        Acquire, AcquireFenced, AcquireReply, Annotate, Answer, ConnectingOn, Extend, FencedReply, HoldBack,
+        Inspect, KeyState, Raise, Release, ReleaseReply, Replace, Shorten, Watch,
     },
 };
 
 use crate::{
-    call::Call,
+    call::{Call, Facts},
     client::{ClientConnection, Connect, LeadsTo},
     command::Command,
     denial::is_denied,
-    known_server::now,
+    error::is_wrong_type,
     link::{Deadline, Link},
     reply::Reply,
+    reports::FirstReply,
     tracking::Tracking,
 };
 
@@ -78,8 +80,8 @@ impl<C: ClientConnection> Node<C> {
     ///
     /// The connection that `connect` returns must route each command to the right server. The node always
     /// uses scripts, because the Cluster's servers may support different native commands. The node cannot
-    /// watch keys or report an uptime. It probes only for the eviction policy, on the shard of a request that
-    /// has just been answered.
+    /// watch keys. Each script that requests a new lock also identifies its shard, so the restart guard
+    /// judges each shard by itself.
     pub fn cluster(connect: Connect<C>) -> Self {
         Self::with_connect(connect, LeadsTo::Cluster, None)
     }
@@ -88,12 +90,12 @@ impl<C: ClientConnection> Node<C> {
     ///
     /// The node never replaces `connection`, so reconnecting is up to the caller or the client library. The
     /// node does not see such a reconnection, so the connection could lead to a different server at any time.
-    /// The node therefore asks the server only for its eviction policy, and cannot report an identity or an
-    /// uptime. The node cannot watch keys either.
+    /// Each script that requests a new lock therefore also identifies its server, for the restart guard. The
+    /// node reports no server ID, and cannot watch keys.
     pub fn over(connection: C, leads_to: LeadsTo) -> Self {
-        let connecting_on = Arc::new(ConnectingOn::here());
+        let (connecting_on, first_reply) = (Arc::new(ConnectingOn::here()), Arc::<FirstReply>::default());
         let links = PerRuntime::new(move || {
-            Link::caller_managed(connection.clone(), leads_to, connecting_on.clone())
+            Link::caller_managed(connection.clone(), leads_to, connecting_on.clone(), first_reply.clone())
         });
         Self { links: Arc::new(links), has_ever_connected: Arc::new(true.into()), name: None }
     }
@@ -106,9 +108,10 @@ impl<C: ClientConnection> Node<C> {
             let flag = flag.clone();
             Box::pin(connect().inspect_ok(move |_| flag.store(true, Ordering::SeqCst)))
         });
+        let first_reply = Arc::<FirstReply>::default();
         let links = PerRuntime::new(move || {
             let watcher = tracking.as_ref().map(|tracking| Arc::new(tracking.watcher()));
-            Link::new(connect.clone(), leads_to, watcher)
+            Link::new(connect.clone(), leads_to, watcher, first_reply.clone())
         });
         Self { links: Arc::new(links), has_ever_connected, name: None }
     }
@@ -129,27 +132,9 @@ impl<C: ClientConnection> Node<C> {
         self.links.get_or_borrow(|| C::runtime().is_none())
     }
 
-    /// Returns the connection for the caller's runtime, or the reason why its server's uptime is unknown.
-    fn probed_link(&self) -> Result<Arc<Link<C>>, BackendError> {
-        let link = self.link();
-        let why_not = match (link.leads_to, link.is_caller_managed()) {
-            (_, true) => "over a caller-managed connection; open the node by its URL",
-            (LeadsTo::Cluster, _) => "in a Cluster; use standalone servers",
-            _ => return Ok(link),
-        };
-        let message = ["cannot determine the server's uptime ", why_not].concat();
-        Err(BackendError::new(BackendErrorKind::Rejected, message))
-    }
-
-    /// Prepares a request on the link for the caller's runtime. The timeout starts now. Pass `voting_keys` if
-    /// the lock manager needs to know which server replied.
-    fn call<'a>(
-        &self,
-        timeout: Duration,
-        caller_enforces_timeout: bool,
-        voting_keys: Option<&'a Resources>,
-    ) -> Call<'a, C> {
-        Call { link: self.link(), deadline: Deadline::after(timeout), caller_enforces_timeout, voting_keys }
+    /// Prepares a request on the link for the caller's runtime. The timeout starts now.
+    fn call<'a>(&self, timeout: Duration, caller_enforces_timeout: bool, facts: Facts<'a>) -> Call<'a, C> {
+        Call { link: self.link(), deadline: Deadline::after(timeout), caller_enforces_timeout, facts }
     }
 }
 
@@ -172,13 +157,14 @@ impl<C: ClientConnection> fmt::Debug for Node<C> {
 #[deny(clippy::missing_trait_methods, reason = "a default method would hide a feature that Redis supports")]
 #[async_trait]
 impl<C: ClientConnection> LockBackend for Node<C> {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
+        let call =
+            self.call(request.timeout, request.caller_enforces_timeout, Facts::Needed(request.resources));
         // An exclusive lock on one key can be acquired with a native `SET`, which is cheaper than a script,
         // if the probe has shown that `SET` is available. In all other cases, the dialect chooses the
         // command.
         let is_single_exclusive = !request.shared && request.resources.iter().len() == 1;
-        if !(is_single_exclusive && call.link.server(|server| server.answer_matches(|answer| answer.has_set)))
+        if !(is_single_exclusive && call.link.server(|server| server.report_matches(|report| report.has_set)))
         {
             let acquired = call.link.dialect.send_acquire(&request, |command| call.send(command)).await;
             return acquired.map_err(|error| call.explain_error(error));
@@ -190,27 +176,42 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         // `SET` with `GET` returns the key's existing value, which can be large if the key is not a lock.
         // Switch to the script, which does not return the whole value, so that later attempts do not download
         // it again.
-        if matches!(&reply, Reply::Text(value) if value.len() > MAX_LOCK_VALUE_LEN) {
+        if matches!(&reply.reply, Reply::Text(value) if value.len() > MAX_LOCK_VALUE_LEN) {
             call.link.server(|server| server.fall_back_to_full_scripts());
         }
-        reply.acquired_natively(request.token, request.names_holder)
+        reply.try_map(|reply| reply.acquired_natively(request.token, request.names_holder))
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
+        let call =
+            self.call(request.timeout, request.caller_enforces_timeout, Facts::IfCheap(request.resources));
         call.link.before_extension();
-        call.send(Command::extend(&request)).await?.vote()
+        call.send(Command::extend(&request)).await?.try_map(|reply| reply.vote())
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        let voting_keys = request.is_resent.then_some(request.resources);
-        let call = self.call(request.timeout, request.caller_enforces_timeout, voting_keys);
-        call.link.dialect.send_release(&request, |command| call.send(command)).await
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
+        let facts = if request.is_resent { Facts::IfCheap(request.resources) } else { Facts::Unneeded };
+        let call = self.call(request.timeout, request.caller_enforces_timeout, facts);
+        let mut release = pin!(call.link.dialect.send_release(&request, |command| call.send(command)));
+        let mut polls = 0_u64;
+        let counted = poll_fn(|cx| {
+            polls += 1;
+            release.as_mut().poll(cx)
+        });
+        match counted.await {
+            Err(error) if is_wrong_type(&error) => Ok(ReleaseReply::NotHeld.into()),
+            // A connection that fails like this without waiting was closed before the request, so the server
+            // never got it. Other requests do not rely on this, because a wrong guess would leave their keys
+            // behind.
+            Err(error) if polls == 1 && C::may_be_unsent(&error) => Err(error.unsent()),
+            released => released,
+        }
     }
 
-    async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
-        call.send(Command::replace(&request)).await?.vote()
+    async fn replace(&self, request: Replace<'_>) -> Result<Answer<AcquireReply>, BackendError> {
+        let call =
+            self.call(request.timeout, request.caller_enforces_timeout, Facts::IfCheap(request.resources));
+        call.send(Command::replace(&request)).await?.try_map(|reply| reply.vote())
     }
 
     fn can_shorten(&self) -> bool {
@@ -218,28 +219,37 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     }
 
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout, None);
-        call.send(Command::shorten(&request)).await?.vote()
+        let call = self.call(request.timeout, request.caller_enforces_timeout, Facts::Unneeded);
+        match call.send(Command::shorten(&request)).await {
+            Err(error) if is_wrong_type(&error) => Ok(AcquireReply::Refused),
+            shortened => shortened?.reply.vote(),
+        }
     }
 
     fn can_fence(&self) -> bool {
         true
     }
 
-    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<Answer<FencedReply>, BackendError> {
+        let call =
+            self.call(request.timeout, request.caller_enforces_timeout, Facts::Needed(request.resources));
         let command = Command::acquire_fenced(&request);
         let reply = call.send(if request.names_holder { command.naming_holder() } else { command }).await?;
-        reply.held_by().map_or_else(|| reply.fenced(), |holder| Ok(FencedReply::HeldBy(holder)))
+        reply.try_map(|reply| {
+            reply.held_by().map_or_else(|| reply.fenced(), |holder| Ok(FencedReply::HeldBy(holder)))
+        })
     }
 
-    async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout, Some(request.resources));
+    async fn raise(&self, request: Raise<'_>) -> Result<Answer<FencedReply>, BackendError> {
         // A fenced lock is extended through this method.
-        if request.ttl.is_some() {
+        let is_extension = request.ttl.is_some();
+        let facts =
+            if is_extension { Facts::IfCheap(request.resources) } else { Facts::Needed(request.resources) };
+        let call = self.call(request.timeout, request.caller_enforces_timeout, facts);
+        if is_extension {
             call.link.before_extension();
         }
-        call.send(Command::raise(&request)).await?.fenced()
+        call.send(Command::raise(&request)).await?.try_map(|reply| reply.fenced())
     }
 
     fn can_share(&self) -> bool {
@@ -247,7 +257,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     }
 
     async fn hold_back(&self, request: HoldBack<'_>) -> Result<(), BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout, None);
+        let call = self.call(request.timeout, request.caller_enforces_timeout, Facts::Unneeded);
         call.send(Command::hold_back(&request)).await.map(drop)
     }
 
@@ -256,8 +266,8 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     }
 
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
-        let call = self.call(request.timeout, request.caller_enforces_timeout, None);
-        if call.link.server(|server| server.answer_matches(|answer| answer.denies_notes)) {
+        let call = self.call(request.timeout, request.caller_enforces_timeout, Facts::Unneeded);
+        if call.link.server(|server| server.report_matches(|report| report.denies_notes)) {
             return Err(BackendError::new(
                 BackendErrorKind::Rejected,
                 "the Redis user may not write notes; grant it access to the note keys",
@@ -266,15 +276,11 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         call.send(Command::annotate(&request)).await.map(drop)
     }
 
-    async fn inspect(&self, mut request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
-        let call = self.call(request.timeout, false, Some(request.resources));
+    async fn inspect(&self, mut request: Inspect<'_>) -> Result<Answer<Vec<KeyState>>, BackendError> {
+        let call = self.call(request.timeout, false, Facts::Needed(request.resources));
         request.notes =
-            request.notes && !call.link.server(|server| server.answer_matches(|answer| answer.denies_notes));
-        call.run(pin!(async {
-            let (number, reply) = call.link.send(&mut Command::inspect(&request), None, &call.deadline).await;
-            reply?.key_states(&request).ok_or_else(|| call.handle_unexpected_reply(number))
-        }))
-        .await
+            request.notes && !call.link.server(|server| server.report_matches(|report| report.denies_notes));
+        call.run(&mut Command::inspect(&request), |_, reply| reply.key_states(&request)).await
     }
 
     /// Waits until the keys are released or expire. Success is only a hint to retry, because another client
@@ -303,18 +309,6 @@ impl<C: ClientConnection> LockBackend for Node<C> {
 
     fn name(&self) -> Option<&str> {
         self.name.as_deref()
-    }
-
-    /// Returns what the server has reported about itself. The node asks again every 5 s while it is in use.
-    /// Unless it was created by [`Node::server`], it asks only for the eviction policy and the memory limit.
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.link().server(|server| server.info())
-    }
-
-    /// Returns a lower bound on the server's uptime. This requires a node created by [`Node::server`], a
-    /// Redis user with `+info`, and a server that allows `INFO` in scripts.
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        self.probed_link()?.server(|server| server.uptime(now()))
     }
 }
 

@@ -69,11 +69,34 @@ use sha1_smol::Sha1;
 pub(crate) struct Script {
     pub(crate) text: &'static str,
     hash: OnceLock<String>,
+    /// The stamped variants, without and with the report.
+    stamped: OnceLock<Box<[Self; 2]>>,
 }
 
 impl Script {
     const fn new(text: &'static str) -> Self {
-        Self { text, hash: OnceLock::new() }
+        Self { text, hash: OnceLock::new(), stamped: OnceLock::new() }
+    }
+
+    /// Returns a script that runs this script, and also identifies its server.
+    ///
+    /// * KEYS and ARGV: those of this script. If `reports` is set, one more argument follows. It lists the
+    ///   servers that need not report, each as the first 8 digits of its `run_id` between `<` and `>`.
+    /// * Reply: an array of this script's reply, the server's `run_id` and its `uptime_in_seconds`. A missing
+    ///   field is empty. If `reports` is set, a server that is not listed appends the fields of
+    ///   [`SERVER_INFO`]. If the script cannot call `INFO`, the array has this script's reply, and
+    ///   [`INFO_REFUSED_PREFIX`] with the reason. An error of this script is returned unchanged.
+    pub(crate) fn stamped(&self, reports: bool) -> &Self {
+        let wrap = |before, after| {
+            Self::new(
+                [before, "local reply = (function()\n", self.text, STAMP, after, "return stamp"]
+                    .concat()
+                    .leak(),
+            )
+        };
+        let variants =
+            || Box::new([wrap("", ""), wrap("local fresh = table.remove(ARGV)\n", REPORT_UNLESS_FRESH)]);
+        &self.stamped.get_or_init(variants)[usize::from(reports)]
     }
 
     /// Returns the SHA-1 of the text, in hexadecimal.
@@ -695,68 +718,89 @@ return 1",
 /// The start of every stored note. The first 8 bytes of the holder's lock token, a space and the text follow.
 pub(crate) const NOTE_PREFIX: &str = "note ";
 
-/// Probes the server for its identity, role, uptime and settings, and for what the Redis user may do.
+/// Expands to the Lua code that stores a server's report in the variable `report`.
 ///
-/// * KEYS: the lock keys of the request that the probe accompanies.
-/// * ARGV: the key of a note, which is used only to check the user's permissions.
-/// * Reply: a string with a `field:value` line for each selected field of `INFO`. If `INFO` is not available,
-///   the string starts with [`INFO_REFUSED_PREFIX`] and the reason instead.
-///
-/// The script appends each of these lines if it applies:
-///
-/// * `set:1` if the user may acquire a lock with `SET`, using `NX`, `GET` and `PX`.
-/// * `evalsha:1` if the user may call `EVALSHA`.
-/// * `no_notes:1` if the user may not write notes.
+/// The report has a `field:value` line for each selected field of `INFO`. If the sections `server` and
+/// `memory` are not both available, the report starts with [`INFO_REFUSED_PREFIX`] and the reason.
 ///
 /// The Lua function `may` checks a permission without running the command, because the server would count or
 /// log a denied command. Its second result says whether the command exists. Redis 6.2 cannot check
-/// permissions, so there `may` returns nil and none of the three lines appear. The function `add` appends the
-/// fields of one `INFO` section, because Redis 6.2 accepts only one section for each call.
-pub(crate) static SERVER_INFO: Script = Script::new(
-    "\
-local reply, refused = '', 'refused:ERR unknown command INFO'
+/// permissions, so there `may` returns nil. The function `add` appends the fields of one `INFO` section,
+/// because Redis 6.2 accepts only one section for each call. It returns the error, if there is one.
+macro_rules! read_report {
+    () => {
+        "\
+local report = ''
 local function may(...)
   if not redis.acl_check_cmd then return nil end
   local known, may = pcall(redis.acl_check_cmd, ...)
   return known and may, known
 end
 local function add(section, fields)
+  local may_ask, has_info = may('INFO', section)
+  if may_ask == false then return has_info and 'NOPERM INFO' or 'ERR unknown command INFO' end
   local info = redis.pcall('INFO', section)
-  if type(info) == 'table' and info.err then refused = 'refused:' .. info.err end
-  if type(info) ~= 'string' then return end
+  if type(info) ~= 'string' then return type(info) == 'table' and info.err or 'ERR unknown command INFO' end
   for _, field in ipairs(fields) do
-    reply = reply .. (string.match(info, '\\n' .. field .. ':[^\\r\\n]*') or '')
+    report = report .. (string.match(info, '\\n' .. field .. ':[^\\r\\n]*') or '')
   end
 end
-local may_ask, has_info = may('INFO', 'server')
-if has_info and not may_ask then refused = 'refused:NOPERM INFO' end
-if may_ask ~= false then
-  add('server', {'run_id', 'uptime_in_seconds', 'redis_version', 'valkey_version', 'server_time_usec'})
-  add('replication', {'role', 'master_replid2'})
-  add('memory', {'maxmemory', 'maxmemory_policy'})
-  add('persistence', {'aof_enabled', 'aof_base_size', 'aof_last_rewrite_time_sec', 'aof_rewrite_in_progress',
-    'aof_rewrite_scheduled', 'rdb_last_load_keys_loaded', 'rdb_last_load_keys_expired'})
-  add('stats', {'total_net_repl_input_bytes'})
-end
-if reply == '' then reply = refused end
-if may('SET', KEYS[1], '', 'NX', 'GET', 'PX', 1) then reply = reply .. '\\nset:1' end
-if may('EVALSHA', '', 1, KEYS[1]) then reply = reply .. '\\nevalsha:1' end
-if may('SET', ARGV[1], '') == false then reply = reply .. '\\nno_notes:1' end
-return reply",
-);
+local refusal = add('server', {'run_id', 'uptime_in_seconds', 'redis_version', 'valkey_version', 'server_time_usec'})
+refusal = add('memory', {'maxmemory', 'maxmemory_policy'}) or refusal
+add('replication', {'role', 'master_replid2'})
+add('persistence', {'aof_enabled', 'aof_base_size', 'aof_last_rewrite_time_sec', 'aof_rewrite_in_progress',
+  'aof_rewrite_scheduled', 'rdb_last_load_keys_loaded', 'rdb_last_load_keys_expired'})
+add('stats', {'total_net_repl_input_bytes'})
+if refusal then report = 'refused:' .. refusal .. report end
+"
+    };
+}
 
-/// Probes a Cluster or a caller-managed connection for the settings that decide whether it evicts keys.
+/// Probes the server for its identity, role, uptime and settings, and for what the Redis user may do.
 ///
 /// * KEYS: the lock keys of the request that the probe accompanies.
-/// * Reply: the memory section of `INFO`, or [`INFO_REFUSED_PREFIX`].
+/// * ARGV: the key of a note, which is used only to check the user's permissions.
+/// * Reply: the string that `read_report!` describes.
 ///
-/// The script checks the user's permission first, because the server would log a denied command.
-pub(crate) static EVICTION_INFO: Script = Script::new(
+/// Except on Redis 6.2, the script appends each of these lines if it applies:
+///
+/// * `set:1` if the user may acquire a lock with `SET`, using `NX`, `GET` and `PX`.
+/// * `evalsha:1` if the user may call `EVALSHA`.
+/// * `no_notes:1` if the user may not write notes.
+pub(crate) static SERVER_INFO: Script = Script::new(concat!(
+    read_report!(),
     "\
-local checked, may = pcall(redis.acl_check_cmd, 'INFO', 'memory')
-local info = (may or not checked) and redis.pcall('INFO', 'memory')
-if type(info) ~= 'string' then return 'refused:' end
-return info",
+if may('SET', KEYS[1], '', 'NX', 'GET', 'PX', 1) then report = report .. '\\nset:1' end
+if may('EVALSHA', '', 1, KEYS[1]) then report = report .. '\\nevalsha:1' end
+if may('SET', ARGV[1], '') == false then report = report .. '\\nno_notes:1' end
+return report"
+));
+
+/// Does nothing, and replies 1. Its [stamped](Script::stamped) variant asks only for a server's report.
+pub(crate) static NOTHING: Script = Script::new("return 1");
+
+/// The code that follows the inner script of a [stamped](Script::stamped) script. It checks the user's
+/// permission first, because the server would log a denied command. A plain search is faster than a pattern.
+const STAMP: &str = "
+end)()
+if type(reply) == 'table' and reply.err then return reply end
+local checked, may_ask = pcall(redis.acl_check_cmd, 'INFO', 'server')
+local info = checked and not may_ask and {err = 'NOPERM INFO'} or redis.pcall('INFO', 'server')
+if type(info) ~= 'string' then
+  return {reply or false, 'refused:' .. (type(info) == 'table' and info.err or 'ERR unknown command INFO')}
+end
+local function field(name)
+  local _, last = string.find(info, name, 1, true)
+  return last and string.match(info, '^[%w-]*', last + 1) or ''
+end
+local stamp = {reply or false, field('\\nrun_id:'), field('\\nuptime_in_seconds:')}
+";
+
+/// The code that adds the server's report to a stamp, unless the request lists the server.
+const REPORT_UNLESS_FRESH: &str = concat!(
+    "if string.find(fresh, '<' .. string.sub(stamp[2], 1, 8) .. '>', 1, true) then return stamp end\n",
+    read_report!(),
+    "stamp[4] = report\n"
 );
 
 /// The start of the reply from [`SERVER_INFO`] if the server does not let the script call `INFO`.

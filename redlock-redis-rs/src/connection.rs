@@ -6,7 +6,7 @@
 use std::{convert::Infallible, fmt, pin::pin, sync::Arc, time::Duration};
 
 use redis::{
-    Cmd, Pipeline, RedisFuture, RedisResult, Value,
+    Cmd, ConnectionAddr, Pipeline, RedisFuture, RedisResult, Value,
     aio::{ConnectionLike, MultiplexedConnection},
 };
 use redlock_core::{BackendError, Runtime, node::LocalAddress};
@@ -15,7 +15,7 @@ use redlock_protocol::{self as server, ClientConnection, Command};
 #[cfg(feature = "cluster")]
 use crate::ordered_cluster::{self, OrderedConnection};
 use crate::{
-    error::{classify, error_line},
+    error::{classify, error_line, is_broken_pipe},
     packed::Packed,
     runtime::{runtime, unconstrained},
 };
@@ -23,14 +23,35 @@ use crate::{
 /// A redis-rs connection over which a node sends its commands.
 #[derive(Clone)]
 pub(crate) enum Connection<C> {
-    /// A connection to a single server, opened by this crate or by the caller. The server's address is
-    /// present if it is known to be local.
-    Server(MultiplexedConnection, Option<LocalAddress>),
+    /// A connection to a single server, opened by this crate or by the caller.
+    Server(MultiplexedConnection, Location),
     /// A connection to a Cluster, behind a queue that keeps the commands in order.
     #[cfg(feature = "cluster")]
-    Cluster(OrderedConnection),
+    Cluster(OrderedConnection, Location),
     /// Any other type of connection that the caller passed to `RedisBackend::new`.
     CallerManaged(C),
+}
+
+/// Where a connection leads, as far as this crate can tell.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Location {
+    Local(LocalAddress),
+    Remote,
+    /// The caller has chosen the address, and redis-rs does not reveal it.
+    Hidden,
+}
+
+impl Location {
+    pub(crate) fn of(address: &ConnectionAddr) -> Self {
+        let local = match address {
+            ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+                LocalAddress::tcp(host, *port)
+            }
+            ConnectionAddr::Unix(path) => Some(LocalAddress::unix(path)),
+            _ => None,
+        };
+        local.map_or(Self::Remote, Self::Local)
+    }
 }
 
 impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Connection<C> {
@@ -48,7 +69,7 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
                 unconstrained(pin!(connection.send_packed_command(&packed.command))).await
             }
             #[cfg(feature = "cluster")]
-            Self::Cluster(connection) => {
+            Self::Cluster(connection, _) => {
                 let reply = unconstrained(connection.send(*packed.command)).await;
                 return self.convert_reply(reply);
             }
@@ -69,19 +90,36 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
     }
 
     fn local_address(&self) -> Option<LocalAddress> {
-        if let Self::Server(_, address) = self { *address } else { None }
+        if let Location::Local(address) = self.location() { Some(address) } else { None }
+    }
+
+    fn hides_address(&self) -> bool {
+        self.location() == Location::Hidden
+    }
+
+    fn may_be_unsent(error: &BackendError) -> bool {
+        error.is_disconnected() && is_broken_pipe(error)
     }
 
     fn is_closed(&self) -> bool {
         match self {
             #[cfg(feature = "cluster")]
-            Self::Cluster(connection) => connection.is_closed(),
+            Self::Cluster(connection, _) => connection.is_closed(),
             Self::Server(..) | Self::CallerManaged(_) => false,
         }
     }
 }
 
 impl<C> Connection<C> {
+    fn location(&self) -> Location {
+        match self {
+            Self::Server(_, location) => *location,
+            #[cfg(feature = "cluster")]
+            Self::Cluster(_, location) => *location,
+            Self::CallerManaged(_) => Location::Hidden,
+        }
+    }
+
     /// Converts any reply or error from redis-rs into the protocol's types. An error reply from the server
     /// becomes a `Value::Error`, so that the node can classify it.
     ///
@@ -97,11 +135,11 @@ impl<C> Connection<C> {
         }
         Err(match self {
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) if ordered_cluster::is_task_ended(&error) => classify(error).disconnected(),
+            Self::Cluster(..) if ordered_cluster::is_task_ended(&error) => classify(error).disconnected(),
             _ if !error.is_unrecoverable_error() => classify(error),
             // Only the connection to one server of the Cluster has broken, and redis-rs replaces it.
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) => classify(error).rerouted(),
+            Self::Cluster(..) => classify(error).rerouted(),
             _ => classify(error).disconnected(),
         })
     }

@@ -26,9 +26,9 @@ use redis::{
     cluster_async::ClusterConnection,
     io::tcp::TcpSettings,
 };
+use redlock_core::BackendError;
 #[cfg(feature = "sentinel")]
 use redlock_core::PerRuntime;
-use redlock_core::{BackendError, node::LocalAddress};
 use redlock_protocol::{LeadsTo, node_url::OpenError};
 
 #[cfg(feature = "cluster")]
@@ -36,7 +36,7 @@ use crate::ordered_cluster::OrderedConnection;
 #[cfg(any(feature = "cluster", feature = "sentinel"))]
 use crate::socket::with_lock_options;
 use crate::{
-    connection::{Connection, LazyConnection},
+    connection::{Connection, LazyConnection, Location},
     error::classify,
     login,
     lookup::ThreadResolver,
@@ -53,7 +53,7 @@ pub(crate) enum Connector {
     /// each connection.
     ClientFactory(Box<dyn Fn() -> RedisResult<Client> + Send + Sync>),
     #[cfg(feature = "cluster")]
-    Cluster(Box<ClusterClient>),
+    Cluster(Box<ClusterClient>, Location),
     #[cfg(feature = "sentinel")]
     Sentinel(SentinelClientSource),
 }
@@ -104,6 +104,9 @@ impl Connector {
     ) -> Result<(Self, String), OpenError> {
         let servers = url::parse_cluster(urls)?;
         let name = url::addresses(&servers);
+        // The Cluster is local only if all of its seeds are.
+        let seeds = servers.iter().map(|seed| Location::of(seed.addr()));
+        let location = seeds.min_by_key(|seed| *seed != Location::Remote).unwrap_or(Location::Remote);
         let client = ClusterClientBuilder::new(servers)
             // Never resend a command. A repeated acquire could arrive after its release, and would then block
             // other clients until its TTL expires.
@@ -118,12 +121,12 @@ impl Connector {
             .async_dns_resolver(ThreadResolver)
             .build()
             .map_err(to_open_error)?;
-        Ok((Self::cluster_client(client), name))
+        Ok((Self::Cluster(Box::new(client), location), name))
     }
 
     #[cfg(feature = "cluster")]
     pub(crate) fn cluster_client(client: ClusterClient) -> Self {
-        Self::Cluster(Box::new(client))
+        Self::Cluster(Box::new(client), Location::Hidden)
     }
 
     /// Creates a connector for the primary that the Sentinels at `urls` know by the name `master`. Also
@@ -185,7 +188,7 @@ impl Connector {
     pub(crate) fn leads_to(&self) -> LeadsTo {
         match self {
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) => LeadsTo::Cluster,
+            Self::Cluster(..) => LeadsTo::Cluster,
             _ => LeadsTo::Server,
         }
     }
@@ -230,9 +233,9 @@ impl Connector {
             }
             // redis-rs fetches the slot map while connecting, so no extra command is needed to get a reply.
             #[cfg(feature = "cluster")]
-            Self::Cluster(client) => {
+            Self::Cluster(client, location) => {
                 let connection = connect_to_cluster(client).await.map_err(classify)?;
-                return Ok(Connection::Cluster(OrderedConnection::new(connection)));
+                return Ok(Connection::Cluster(OrderedConnection::new(connection), *location));
             }
             #[cfg(feature = "sentinel")]
             Self::Sentinel(clients) => {
@@ -259,7 +262,7 @@ impl Connector {
             Self::Server(client) => login::connect_to_watch(client, &config).await,
             Self::ClientFactory(client) => login::connect_to_watch(&client()?, &config).await,
             #[cfg(feature = "cluster")]
-            Self::Cluster(_) => Err((
+            Self::Cluster(..) => Err((
                 redis::ErrorKind::InvalidClientConfig,
                 "a Cluster does not support release notifications",
             )
@@ -276,14 +279,8 @@ impl Connector {
 
 /// Opens a connection for lock requests to the single server that `client` describes.
 async fn connect_to_server(client: &Client) -> RedisResult<Connection<LazyConnection>> {
-    let local_address = match client.get_connection_info().addr() {
-        ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
-            LocalAddress::tcp(host, *port)
-        }
-        ConnectionAddr::Unix(path) => Some(LocalAddress::unix(path)),
-        _ => None,
-    };
-    Ok(Connection::Server(login::connect(client, &config()).await?, local_address))
+    let location = Location::of(client.get_connection_info().addr());
+    Ok(Connection::Server(login::connect(client, &config()).await?, location))
 }
 
 /// Connects to a Cluster, first with a short timeout and then, if that times out, with a long timeout.

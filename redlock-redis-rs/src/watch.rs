@@ -10,7 +10,7 @@ use redis::{PushInfo, PushKind, Value};
 use redlock_protocol::{Reports, Tracking};
 
 use crate::{
-    connection::{Connection, LazyConnection},
+    connection::{Connection, LazyConnection, Location},
     connector::Connector,
     error::{classify, mark_as_setup_error},
 };
@@ -25,7 +25,7 @@ pub(crate) fn tracking(connector: Arc<Connector>) -> Tracking<Connection<LazyCon
                 Ok::<_, ()>(())
             };
             match connector.connect_to_watch(on_push).await {
-                Ok(connection) => Ok(Connection::Server(connection, None)),
+                Ok(connection) => Ok(Connection::Server(connection, Location::Remote)),
                 Err(error) if error.is_connection_dropped() && !error.is_connection_refusal() => {
                     Err(classify(error).disconnected())
                 }

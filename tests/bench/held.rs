@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redlock_core::{
     BackendError, KeepAlive, Lock, LockBackend, Redlock,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply},
 };
 use serde::{Deserialize, Serialize};
 
@@ -131,15 +131,15 @@ pub(crate) struct AlwaysGrants;
 
 #[async_trait]
 impl LockBackend for AlwaysGrants {
-    async fn acquire(&self, _: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        Ok(AcquireReply::Granted)
+    async fn acquire(&self, _: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
+        Ok(AcquireReply::Granted.into())
     }
 
-    async fn extend(&self, _: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        Ok(AcquireReply::Granted)
+    async fn extend(&self, _: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
+        Ok(AcquireReply::Granted.into())
     }
 
-    async fn release(&self, _: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        Ok(ReleaseReply::Removed)
+    async fn release(&self, _: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
+        Ok(ReleaseReply::Removed.into())
     }
 }

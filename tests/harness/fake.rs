@@ -50,9 +50,15 @@ impl Command {
     /// and for the probe script that the library sends to learn about the server.
     pub fn is_lock_request(&self) -> bool {
         match &*self.words[0] {
-            "EVAL" => !self.words[1].contains("'INFO'"),
+            "EVAL" => self.is_stamped() || !self.words[1].contains("'INFO'"),
             name => NATIVE_LOCK_COMMANDS.contains(&name),
         }
+    }
+
+    /// Returns whether this command is a script that returns its server's ID together with its result, as a
+    /// request for a new lock does over a caller's connection.
+    pub fn is_stamped(&self) -> bool {
+        self.words[0] == "EVAL" && self.words[1].contains("local stamp")
     }
 }
 

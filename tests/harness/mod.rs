@@ -5,6 +5,7 @@
 //! It can disturb their connections with [`proxy`] or [`netns`], or replace a server with a [`fake`].
 
 pub mod adapter;
+mod callers;
 pub mod cluster;
 pub mod fake;
 mod in_memory;

@@ -133,6 +133,7 @@ mod servers {
     mod stopped;
     mod tls;
     mod unlocking;
+    mod unpinned_guard;
     mod urls;
     mod watching;
 }

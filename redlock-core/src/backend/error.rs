@@ -105,6 +105,8 @@ impl BackendError {
     ///
     /// The lock manager then sends no release for keys that this request would have written. Do not use this
     /// mark if you are in doubt, because the keys of an executed request would stay until they expire.
+    ///
+    /// If a release fails with this mark, and its resend finds no keys, the lock counts as lost.
     #[must_use]
     pub fn unsent(mut self) -> Self {
         self.cause.is_unsent = true;
@@ -164,9 +166,12 @@ impl BackendError {
     /// # Examples
     ///
     /// ```
-    /// use redlock_core::node::{Acquire, AcquireReply, BackendError, LockBackend};
+    /// use redlock_core::node::{Acquire, AcquireReply, Answer, BackendError, LockBackend};
     ///
-    /// async fn logged(node: &dyn LockBackend, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    /// async fn logged(
+    ///     node: &dyn LockBackend,
+    ///     request: Acquire<'_>,
+    /// ) -> Result<Answer<AcquireReply>, BackendError> {
     ///     let reply = node.acquire(request).await.map_err(|error| error.redact(request.token));
     ///     if let Err(error) = &reply {
     ///         eprintln!("acquire failed: {error}");

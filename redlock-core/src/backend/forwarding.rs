@@ -48,16 +48,16 @@ use super::LockBackend;
 macro_rules! pass_on_requests {
     (|$this:ident| $to:expr $(, through $hook:ident)?) => {
         $crate::pass_on_requests! { |$this| $to;
-            acquire: Acquire => $crate::node::AcquireReply $(, $hook)?;
-            extend: Extend => $crate::node::AcquireReply $(, $hook)?;
-            release: Release => $crate::node::ReleaseReply $(, $hook)?;
-            replace: Replace => $crate::node::AcquireReply $(, $hook)?;
+            acquire: Acquire => $crate::node::Answer<$crate::node::AcquireReply> $(, $hook)?;
+            extend: Extend => $crate::node::Answer<$crate::node::AcquireReply> $(, $hook)?;
+            release: Release => $crate::node::Answer<$crate::node::ReleaseReply> $(, $hook)?;
+            replace: Replace => $crate::node::Answer<$crate::node::AcquireReply> $(, $hook)?;
             shorten: Shorten => $crate::node::AcquireReply $(, $hook)?;
-            acquire_fenced: AcquireFenced => $crate::node::FencedReply $(, $hook)?;
-            raise: Raise => $crate::node::FencedReply $(, $hook)?;
+            acquire_fenced: AcquireFenced => $crate::node::Answer<$crate::node::FencedReply> $(, $hook)?;
+            raise: Raise => $crate::node::Answer<$crate::node::FencedReply> $(, $hook)?;
             hold_back: HoldBack => () $(, $hook)?;
             annotate: Annotate => () $(, $hook)?;
-            inspect: Inspect => ::std::vec::Vec<$crate::KeyState> $(, $hook)?;
+            inspect: Inspect => $crate::node::Answer<::std::vec::Vec<$crate::KeyState>> $(, $hook)?;
             watch: Watch => () $(, $hook)?;
         }
 
@@ -89,16 +89,6 @@ macro_rules! pass_on_requests {
         fn has_connected(&self) -> bool {
             let $this = self;
             $to.has_connected()
-        }
-
-        fn server(&self) -> ::std::option::Option<::std::sync::Arc<$crate::node::ServerInfo>> {
-            let $this = self;
-            $to.server()
-        }
-
-        fn uptime(&self) -> ::std::result::Result<::std::time::Duration, $crate::BackendError> {
-            let $this = self;
-            $to.uptime()
         }
     };
     // These are the signatures that `async_trait` generates. Without a hook, no future is boxed twice.

@@ -56,7 +56,7 @@ impl<'a> Acquire<'a> {
     /// # -> Result<(), redlock_core::node::BackendError> {
     /// let resources = Resources::from("invoice:42");
     /// let request = Acquire::new(&resources, &token, Duration::from_secs(10), Duration::from_millis(500));
-    /// assert_eq!(node.acquire(request).await?, AcquireReply::Granted);
+    /// assert_eq!(node.acquire(request).await?.reply, AcquireReply::Granted);
     /// # Ok(())
     /// # }
     /// ```
@@ -139,8 +139,8 @@ pub struct Release<'a> {
     /// Whether an earlier try of this request got no reply, and so may have deleted the keys.
     ///
     /// If a resent release finds no keys, the lock counts as lost only if the server has restarted or failed
-    /// over. The lock manager calls [`server`](crate::LockBackend::server) after the reply to find that out,
-    /// so a backend should identify its new connection before it returns the reply.
+    /// over. The lock manager learns that from the server's ID in the [`Answer`](super::Answer), which a
+    /// backend can omit for any other release.
     pub is_resent: bool,
 }
 

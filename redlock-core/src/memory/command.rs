@@ -2,6 +2,7 @@
 
 use std::{
     num::NonZeroU64,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -11,6 +12,7 @@ use crate::{
     backend::{
         BackendError, BackendErrorKind,
         inspect::{HolderPrefix, KeyState},
+        server::ServerInfo,
     },
     resources::Resources,
     rules::drift::MAX_TTL,
@@ -65,7 +67,16 @@ pub(super) struct CounterUpdate {
     pub(super) ttl: Duration,
 }
 
-pub(super) type Reply = Result<Outcome, BackendError>;
+/// The result of a command, and the server process that executed it.
+pub(super) type Reply = Result<(Outcome, Process), BackendError>;
+
+/// One run of the simulated server, from a start until the next shutdown.
+#[derive(Clone, Default)]
+pub(super) struct Process {
+    pub(super) info: Arc<ServerInfo>,
+    /// The time of the latest restart, or `None` if the server has never been restarted.
+    pub(super) started: Option<Instant>,
+}
 
 /// The result of executing a command, before it is converted to the reply type of a `LockBackend` method.
 pub(super) enum Outcome {

@@ -74,7 +74,7 @@ pub(crate) async fn why_refused(
     while refusal.holder.is_none()
         && let Some((_, states)) = inspection.next().await
     {
-        let states = states.unwrap_or_default();
+        let states = states.map(|answer| answer.reply).unwrap_or_default();
         let never_expires = |state: &KeyState| matches!(state, KeyState::Held { remaining: None, .. });
         without_expiry.extend(states.iter().position(never_expires));
         refusal.held_key = refusal

@@ -13,13 +13,13 @@ use futures_util::{
 };
 
 use crate::{
-    backend::{BackendError, inspect::KeyState},
+    backend::{Answer, BackendError, inspect::KeyState},
     resources::Resources,
     round::nodes::Nodes,
 };
 
 /// The position of a node, and the state of each key on it.
-type Reply = (usize, Result<Vec<KeyState>, BackendError>);
+type Reply = (usize, Result<Answer<Vec<KeyState>>, BackendError>);
 
 /// A set of requests that read the state of the same keys from several nodes.
 pub(crate) struct Inspection<'a> {

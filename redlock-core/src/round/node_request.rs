@@ -12,7 +12,7 @@ use std::{
 };
 
 use crate::{
-    backend::BackendError,
+    backend::{Answer, BackendError},
     error::reply::{NodeOutcome, NodeReply},
     round::{
         node::{InFlightRequest, Node},
@@ -73,7 +73,7 @@ impl<'a> NodeRequest<'a> {
             let reply = node.reply(outcome);
             return Poll::Ready(Finished { reply, needs_release: false, was_interrupted: false });
         }
-        let sent = round_sent.get_or_insert_with(|| Sent::now(&node.settings, request));
+        let sent = round_sent.get_or_insert_with(|| Sent(node.settings.now()));
         let started = started.get_or_insert_with(|| Started {
             call: None,
             resends: Resends::default(),
@@ -88,10 +88,10 @@ impl<'a> NodeRequest<'a> {
             }
             polled
         }));
-        let mut reply = match polled {
+        let (mut reply, facts) = match polled {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(reply)) => reply,
-            Err(panic) => node.failed(BackendError::panicked(&*panic)),
+            Err(panic) => (node.failed(BackendError::panicked(&*panic)), ().into()),
         };
         if let NodeOutcome::Failed(error) = &reply.outcome
             && started.resends.is_due_after(error)
@@ -99,11 +99,7 @@ impl<'a> NodeRequest<'a> {
         {
             return self.poll(round_sent, cx);
         }
-        let admitted = catch_unwind(AssertUnwindSafe(|| started.judge(&mut reply, *sent, request, node)));
-        let admitted = admitted.unwrap_or_else(|panic| {
-            reply = node.failed(BackendError::panicked(&*panic));
-            Ok(())
-        });
+        let admitted = started.judge(&mut reply, &facts, *sent, request, node);
         // Record the grant in the ledger even if it does not count as a vote, because the keys must be
         // released.
         let mut finished = self.finish(reply);
@@ -163,21 +159,20 @@ impl Started<'_> {
     fn judge(
         &self,
         reply: &mut NodeReply,
+        facts: &Answer<()>,
         sent: Sent,
         request: &Request,
         node: &Node,
     ) -> Result<(), BackendError> {
         match (&reply.outcome, self.resends.unanswered()) {
             (NodeOutcome::NotHeld | NodeOutcome::Refused, Some(error))
-                if sent.may_have_removed_the_keys(request, node) =>
+                if sent.may_have_removed_the_keys(request, node, facts) =>
             {
                 *reply =
                     node.failed(BackendError::new(error.kind(), GONE_AFTER_RECONNECTING).caused_by(error));
                 Ok(())
             }
-            (NodeOutcome::Granted | NodeOutcome::Refused, _) => sent.admit(request, node, reply),
-            // The server behind any other reply to a release is not identified, which saves 2% of a lock's
-            // instructions.
+            (NodeOutcome::Granted | NodeOutcome::Refused, _) => sent.admit(request, node, reply, facts),
             _ => Ok(()),
         }
     }

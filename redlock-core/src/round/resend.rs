@@ -8,9 +8,10 @@
 //! A duplicate is harmless, because it carries the same lock token. An acquire request is not resent if the
 //! attempt's release has already been sent to that server, because resending would recreate the key.
 //!
-//! A resent release can find that its first copy has removed the keys. That gives a false `Lost` only if the
-//! server has also restarted or failed over since it last granted or extended the lock. `unlock` can also
-//! return `Lost` if the request that shortens the keys runs twice just before a `min_hold` ends.
+//! A resent release can find that its first copy has removed the keys. Missing keys therefore prove a loss
+//! only if that copy was never sent, or the server has restarted or failed over since it last granted or
+//! extended the lock. In the second case, the `Lost` can be false. `unlock` can also return `Lost` if the
+//! request that shortens the keys runs twice just before a `min_hold` ends.
 
 use crate::backend::BackendError;
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    backend::{BackendErrorKind, LockBackend, local_address::LocalAddress, server::ServerInfo},
+    backend::{Answer, Uptime, local_address::LocalAddress},
     round::local_sign::{Sign, shows_another_server},
     rules::restarts::{Lifetime, Location, ServerHistory},
 };
@@ -33,31 +33,25 @@ impl Voter {
         Self(Mutex::new(State { history: ServerHistory::new(node_count), sign: None, is_withdrawn: false }))
     }
 
-    /// Records that `server` has just replied through `backend` to a request that was `sent` at this time.
-    /// Returns `None` if the server has no ID and need not wait.
+    /// Records that the node has just sent `answer`, for a request that was `sent` at this time. Returns
+    /// `None` if the server has no ID and need not wait.
     ///
-    /// This method reads neither the uptime nor the clock if a server with the same ID sent the previous
-    /// reply.
-    pub fn observe(
+    /// This method does not read the clock if a server with the same ID sent the previous reply.
+    pub fn observe<T>(
         &self,
-        backend: &dyn LockBackend,
-        server: Option<&Arc<ServerInfo>>,
+        answer: &Answer<T>,
         sent: Instant,
         now: impl FnOnce() -> Instant,
     ) -> Option<Arc<Lifetime>> {
+        let server = answer.server.as_ref();
         if let Some(known) = server.and_then(|server| self.state().history.recognize(server, sent)) {
             return Some(known);
         }
-        let (uptime, now) = (backend.uptime().map_err(|error| error.kind()), now());
-        let mut state = self.state();
-        // A server that keeps ignoring probes may vote. The exception is a node that has identified a server
-        // before, because the silent server could be its replacement.
-        let is_overdue = server.is_none() && state.history.has_identified_a_server();
-        if uptime == Err(BackendErrorKind::Transient)
-            || is_overdue && uptime != Err(BackendErrorKind::Rejected)
-        {
+        let now = now();
+        if answer.uptime == Uptime::Pending {
             return Some(Lifetime::pending(now));
         }
+        let mut state = self.state();
         let identity = server.and_then(|server| server.local_address.zip(server.id.clone()));
         if let Some((address, id)) = &identity
             && !(state.history.has_identified_a_server() || state.is_withdrawn)
@@ -65,7 +59,7 @@ impl Voter {
             state.sign = Sign::post(*address, id);
         }
         let locate = || identity.map_or(Location::Local, |(address, id)| locate(address, &id));
-        state.history.record(server, locate, uptime.ok(), sent, now)
+        state.history.record(server, locate, answer.uptime.at_least(), sent, now)
     }
 
     /// Stops telling the other clients on this machine about the node's server, now and in the future.

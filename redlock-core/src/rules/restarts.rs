@@ -8,8 +8,8 @@
 //! which had the first holder's key less than one TTL ago, and then granted the lock again. That server has
 //! therefore restarted within the TTL, so the second grant cannot have been a vote.
 //!
-//! A waiting server still votes on extensions and transfers. An empty server refuses them anyway, and ignoring
-//! a server that does have the keys would lose intact locks.
+//! A waiting server still votes on extensions and transfers. An empty server refuses them anyway, and
+//! ignoring a server that does have the keys would lose intact locks.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -168,9 +168,9 @@ impl ServerHistory {
             return Some(latest);
         }
         let position = self.known.iter().position(|known| known.lifetime.server.id == server.id);
-        // A server that returns has kept its keys, unless it has been promoted since it was last in use, which
-        // takes a new connection. If every return counted as a failover, two connections to different servers
-        // would stop all locking.
+        // A server that returns has kept its keys, unless it has been promoted since it was last in use,
+        // which takes a new connection. If every return counted as a failover, two connections to different
+        // servers would stop all locking.
         let has_kept_keys = |known: &KnownProcess| {
             server.was_promoted != Some(true)
                 || server.connection.is_some() && server.connection <= known.newest_connection
@@ -220,7 +220,7 @@ impl ServerHistory {
     ) -> Option<Gap> {
         let remote = Facts {
             has_taken_over: silence.is_some_and(|silence| uptime > silence),
-            is_replacement: silence.is_some(),
+            is_replacement: silence.is_some() || server.unpinned.is_some_and(|it| it.is_replacement),
             started_from: server.started_from,
             is_local: false,
             is_only_server: self.is_only_server,
@@ -260,6 +260,12 @@ impl Lifetime {
         self.gap.as_ref().is_some_and(|gap| gap.is_avoidable)
             && self.server.is_persistent == Some(false)
             && self.server.started_from == Some(StartedFrom::Nothing)
+    }
+
+    /// Returns whether the server might not wait if the client could see its address.
+    pub(crate) fn may_be_new_and_local(&self) -> bool {
+        self.server.unpinned.is_some_and(|it| it.may_be_local && !it.is_replacement)
+            && self.server.started_from != Some(StartedFrom::Snapshot)
     }
 
     /// Returns whether both values describe the same server process.

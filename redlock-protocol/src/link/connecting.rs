@@ -73,16 +73,14 @@ impl<C: ClientConnection> ConnectAttempt<C> {
         let queue = if let ConnectionState::Connecting(queue) = previous { queue } else { Vec::new() };
         match result {
             Ok(connection) => {
-                state.connection_count += 1;
-                state.server = state.next_server.clone();
-                state.server.record_opening(connection.local_address());
-                state.next_server = state.server.for_next_connection();
+                state.server = mem::take(&mut state.next_server);
+                state.latest = state.server.record_opening(connection.local_address());
                 state.reconnect.connected();
                 state.connect_error = None;
                 // Send the queued commands while the state is still locked, so that no newer command can
                 // overtake them. This cannot deadlock, because `send_over` does not lock the state.
                 for queued in queue {
-                    queued.send_over(state.connection_count, connection.clone(), runtime);
+                    queued.send_over(state.latest, connection.clone(), runtime);
                 }
                 state.connection = ConnectionState::Open(connection);
             }
@@ -90,7 +88,7 @@ impl<C: ClientConnection> ConnectAttempt<C> {
                 if error.is_disconnected() {
                     // Suggest TLS only if the link has never connected. An earlier successful connection
                     // shows that the URL scheme is right.
-                    let hint = if state.connection_count == 0 {
+                    let hint = if state.latest == NO_CONNECTION {
                         " (if the port requires TLS, use `rediss://`)"
                     } else {
                         ""
@@ -98,7 +96,7 @@ impl<C: ClientConnection> ConnectAttempt<C> {
                     let message = format!("connection failed{hint}");
                     error = BackendError::new(BackendErrorKind::Indeterminate, message).caused_by(&error);
                 } else if self.link.leads_to == LeadsTo::Cluster
-                    && state.connection_count == 0
+                    && state.latest == NO_CONNECTION
                     && error.kind() == BackendErrorKind::Indeterminate
                 {
                     error = error.with_advice(CLUSTER_ADVICE);

@@ -26,7 +26,7 @@ impl ClientConnection for Unreachable {
 #[tokio::test(start_paused = true)]
 async fn request_that_is_polled_late_does_not_lengthen_the_backoff() {
     let connect: Connect<Unreachable> = Arc::new(|| Box::pin(async { Err(closed_error()) }));
-    let link = Arc::new(Link::new(connect, LeadsTo::Server, None));
+    let link = Arc::new(Link::new(connect, LeadsTo::Server, None, Arc::default()));
     let recent = Deadline::after(Duration::from_secs(1));
     let old = Deadline { start: recent.start.checked_sub(Duration::from_secs(8)).unwrap(), ..recent };
     let start = tokio::time::Instant::now();

@@ -42,7 +42,7 @@ impl Monitor {
             if line.contains(marker) {
                 return lines;
             }
-            if !line.contains(" lua] ") && !line.contains("uptime_in_seconds") {
+            if !line.contains(" lua] ") && !line.contains("evalsha:1") {
                 lines.push(line);
             }
         }

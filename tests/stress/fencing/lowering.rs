@@ -12,7 +12,7 @@ use std::{
 use async_trait::async_trait;
 use redlock_core::{
     BackendError, Lock, LockBackend, LockRequest, Redlock,
-    node::{Acquire, AcquireFenced, AcquireReply, Extend, FencedReply, Raise, Release, ReleaseReply},
+    node::{Acquire, AcquireFenced, AcquireReply, Answer, Extend, FencedReply, Raise, Release, ReleaseReply},
 };
 use tokio::sync::watch;
 
@@ -140,17 +140,17 @@ impl Gate {
 
 #[async_trait]
 impl LockBackend for Gate {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         let _in_flight = self.in_flight.clone();
         self.node.acquire(request).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         let _in_flight = self.in_flight.clone();
         self.node.extend(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         let _in_flight = self.in_flight.clone();
         self.node.release(request).await
     }
@@ -159,14 +159,14 @@ impl LockBackend for Gate {
         self.node.can_fence()
     }
 
-    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
+    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<Answer<FencedReply>, BackendError> {
         let _in_flight = self.in_flight.clone();
         // `wait_for` fails only if the sender is dropped, which cannot happen because `self` owns it.
         let _ = self.closed.subscribe().wait_for(|closed| !closed).await;
         self.node.acquire_fenced(request).await
     }
 
-    async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
+    async fn raise(&self, request: Raise<'_>) -> Result<Answer<FencedReply>, BackendError> {
         let _in_flight = self.in_flight.clone();
         self.node.raise(request).await
     }

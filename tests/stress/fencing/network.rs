@@ -14,9 +14,7 @@ use async_trait::async_trait;
 use rand::{RngExt, rngs::ChaCha8Rng};
 use redlock_core::{
     BackendError, BackendErrorKind, LockBackend,
-    node::{
-        Acquire, AcquireFenced, AcquireReply, Extend, FencedReply, Raise, Release, ReleaseReply, ServerInfo,
-    },
+    node::{Acquire, AcquireFenced, AcquireReply, Answer, Extend, FencedReply, Raise, Release, ReleaseReply},
 };
 
 use super::{RunState, scripts::BuggyNode};
@@ -127,15 +125,15 @@ impl FaultyNetwork {
 
 #[async_trait]
 impl LockBackend for FaultyNetwork {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.send_with_faults(self.node.acquire(request), |_| ()).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.send_with_faults(self.node.extend(request), |_| ()).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.send_with_faults(self.node.release(request), |_| ()).await
     }
 
@@ -143,7 +141,7 @@ impl LockBackend for FaultyNetwork {
         self.node.can_fence()
     }
 
-    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
+    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<Answer<FencedReply>, BackendError> {
         let repeat = |after| {
             self.state.counts.repeats.fetch_add(1, Ordering::Relaxed);
             let (node, ttl, proposal) = (self.node.clone(), request.ttl, request.proposal);
@@ -164,7 +162,7 @@ impl LockBackend for FaultyNetwork {
         self.send_with_faults(self.node.acquire_fenced(request), repeat).await
     }
 
-    async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
+    async fn raise(&self, request: Raise<'_>) -> Result<Answer<FencedReply>, BackendError> {
         if request.ttl.is_none() {
             self.state.counts.raises.fetch_add(1, Ordering::Relaxed);
         }
@@ -191,14 +189,6 @@ impl LockBackend for FaultyNetwork {
 
     fn timed_out(&self, timeout: Duration) -> BackendError {
         self.node.timed_out(timeout)
-    }
-
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.node.server()
-    }
-
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        self.node.uptime()
     }
 }
 

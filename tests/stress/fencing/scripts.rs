@@ -8,9 +8,7 @@ use async_trait::async_trait;
 use redis::aio::MultiplexedConnection;
 use redlock_core::{
     BackendError, LockBackend, Runtime,
-    node::{
-        Acquire, AcquireFenced, AcquireReply, Extend, FencedReply, Raise, Release, ReleaseReply, ServerInfo,
-    },
+    node::{Acquire, AcquireFenced, AcquireReply, Answer, Extend, FencedReply, Raise, Release, ReleaseReply},
 };
 use redlock_protocol::{Argument, ClientConnection, Command, LeadsTo, Node, SideKey, Value, classify};
 
@@ -101,18 +99,18 @@ impl BuggyNode {
 
 #[async_trait]
 impl LockBackend for BuggyNode {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.node.acquire(request).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.node.extend(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         let released = self.node.release(request).await;
         if let Some(BuggyConnection(Broken::CounterDiesWithItsKey, connection)) = &self.broken
-            && matches!(released, Ok(ReleaseReply::Removed))
+            && matches!(released, Ok(Answer { reply: ReleaseReply::Removed, .. }))
         {
             let keys = request.resources.iter().map(|resource| SideKey::counter(resource).to_string());
             let mut command = redis::cmd("DEL");
@@ -126,20 +124,22 @@ impl LockBackend for BuggyNode {
         self.node.can_fence()
     }
 
-    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
+    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<Answer<FencedReply>, BackendError> {
         match &self.broken {
-            Some(connection) => connection.node().acquire_fenced(request).await,
+            Some(connection) => Ok(connection.node().acquire_fenced(request).await?.reply.into()),
             None => self.node.acquire_fenced(request).await,
         }
     }
 
-    async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
+    async fn raise(&self, request: Raise<'_>) -> Result<Answer<FencedReply>, BackendError> {
         match &self.broken {
-            Some(BuggyConnection(Broken::NoRaise, _)) => Ok(FencedReply::Granted { counter: request.fence }),
+            Some(BuggyConnection(Broken::NoRaise, _)) => {
+                Ok(FencedReply::Granted { counter: request.fence }.into())
+            }
             // `CounterDiesWithItsKey` is injected into acquire requests but not into raises, which use the
             // real script and give the counters their normal lifetime.
             Some(connection) if connection.0 != Broken::CounterDiesWithItsKey => {
-                connection.node().raise(request).await
+                Ok(connection.node().raise(request).await?.reply.into())
             }
             _ => self.node.raise(request).await,
         }
@@ -151,14 +151,6 @@ impl LockBackend for BuggyNode {
 
     fn timed_out(&self, timeout: Duration) -> BackendError {
         self.node.timed_out(timeout)
-    }
-
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.node.server()
-    }
-
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        self.node.uptime()
     }
 }
 
@@ -189,15 +181,22 @@ impl ClientConnection for BuggyConnection {
     async fn send(&mut self, mut arguments: Vec<String>, _: Duration) -> Result<Value, BackendError> {
         arguments[0] = self.0.apply_to(&arguments[0]);
         match redis::cmd("EVAL").arg(arguments).query_async(&mut self.1).await {
-            Ok(redis::Value::Int(number)) => Ok(Value::Number(number)),
-            Ok(redis::Value::BulkString(text)) => Ok(Value::Text(text)),
-            Ok(_) => Ok(Value::Other),
+            Ok(reply) => Ok(to_value(reply)),
             Err(error) => Err(classify(&error.to_string()).into()),
         }
     }
 
     fn runtime() -> Option<Arc<dyn Runtime>> {
         None
+    }
+}
+
+fn to_value(reply: redis::Value) -> Value {
+    match reply {
+        redis::Value::Int(number) => Value::Number(number),
+        redis::Value::BulkString(text) => Value::Text(text),
+        redis::Value::Array(values) => Value::Array(values.into_iter().map(to_value).collect()),
+        _ => Value::Other,
     }
 }
 

@@ -19,13 +19,13 @@ use rand::RngExt;
 use redlock_core::{
     BackendError, BoxFuture, LockBackend, MemoryBackend, Resources, Runtime, Token,
     node::{
-        Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, Raise, Release, ReleaseReply,
-        Replace, Shorten,
+        Acquire, AcquireFenced, AcquireReply, Annotate, Answer, Extend, FencedReply, Raise, Release,
+        ReleaseReply, Replace, Shorten, Uptime,
     },
 };
 use tokio::sync::{Notify, mpsc, oneshot};
 
-use self::wire::{ServerProcess, Wire};
+use self::wire::Wire;
 use super::{
     faults::{Fault, FaultCounts, FaultRngs, Faults},
     ledger::Ledger,
@@ -92,7 +92,7 @@ struct Message {
     sent: Duration,
     /// The earliest time at which the request may reach its node.
     due: Duration,
-    answer: Arc<Mutex<Option<oneshot::Sender<Delivery>>>>,
+    answer: Arc<Mutex<Option<oneshot::Sender<Outcome>>>>,
     /// The number of times that the request may still be retransmitted.
     resends_left: u32,
 }
@@ -132,9 +132,7 @@ pub(super) enum Verb {
     Annotate(Option<String>),
 }
 
-pub(super) type Answer = Result<Reply, BackendError>;
-/// An answer, and the server process that it came from.
-type Delivery = (Answer, ServerProcess);
+pub(super) type Outcome = Result<Answer<Reply>, BackendError>;
 
 /// A node's reply.
 #[derive(Clone, Copy, Debug)]
@@ -175,8 +173,8 @@ impl Network {
 
     /// Creates the backend through which `client` talks to `node`.
     pub(super) fn wire(&self, process: SimRuntime, client: usize, node: usize) -> Wire {
-        let (name, replied) = (format!("node {node}"), Mutex::default());
-        Wire { network: self.clone(), process, client, node, name, replied }
+        let name = format!("node {node}");
+        Wire { network: self.clone(), process, client, node, name }
     }
 
     /// Sets the one-way latency between a client and a node.
@@ -252,7 +250,7 @@ impl Network {
     }
 
     /// Sends a new request, and returns the channel on which the reply will arrive.
-    fn send(&self, request: Request) -> oneshot::Receiver<Delivery> {
+    fn send(&self, request: Request) -> oneshot::Receiver<Outcome> {
         let (sender, receiver) = oneshot::channel();
         let now = self.0.runtime.elapsed();
         let mut state = self.state();
@@ -338,9 +336,7 @@ impl Network {
         self.0.timeline.request(runtime.elapsed(), &message.request, "arrives");
         let request = message.request.clone();
         let backend = self.0.nodes[node].clone();
-        // A shutdown drops the queued requests, so no later process can execute this request.
-        let server = ServerProcess::current(self, node);
-        let mut running: BoxFuture<Answer> = Box::pin(async move { execute(&backend, &request).await });
+        let mut running: BoxFuture<Outcome> = Box::pin(async move { execute(&backend, &request).await });
         self.0.reached_node.store(true, Ordering::Relaxed);
         // Poll once here, because the first poll queues the request at the node. This keeps the requests of a
         // connection in order.
@@ -353,13 +349,14 @@ impl Network {
             let now = network.0.runtime.elapsed();
             let took = now - message.sent;
             network.ledger(|ledger| ledger.record_answered(now, took, &message.request, answer.is_ok()));
-            network.reply(message, answer, server).await;
+            network.reply(message, answer).await;
         }));
     }
 
     /// Carries a reply back to the client. If the reply is lost, the request may be retransmitted.
-    async fn reply(&self, message: Message, answer: Answer, server: ServerProcess) {
-        let runtime = &self.0.runtime;
+    async fn reply(&self, message: Message, mut answer: Outcome) {
+        let (runtime, answered_at) = (&self.0.runtime, self.0.runtime.elapsed());
+        let uptime = answer.as_ref().ok().and_then(|answer| answer.uptime.at_least());
         let (client, node) = (message.request.client, message.request.node);
         let (latency, lost, resend, gate) = {
             let mut state = self.state();
@@ -377,15 +374,20 @@ impl Network {
             return;
         }
         if lost {
-            self.ledger(|ledger| ledger.record_lost_reply(&message.request, server.started_at()));
+            let started_at = answered_at.saturating_sub(uptime.unwrap_or_default());
+            self.ledger(|ledger| ledger.record_lost_reply(&message.request, started_at));
             return;
         }
         gate.until_open().await;
         let waiting = message.answer.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(waiting) = waiting {
+            // Like a real backend, extrapolate the uptime, even if the server has restarted since its reply.
+            if let (Ok(answer), Some(uptime)) = (&mut answer, uptime) {
+                answer.uptime = Uptime::AtLeast(uptime.saturating_add(runtime.elapsed() - answered_at));
+            }
             self.0.timeline.answer(runtime.elapsed(), &message.request, &answer);
             // Sending fails if the client has stopped waiting. The late reply is then discarded.
-            let _ = waiting.send((answer, server));
+            let _ = waiting.send(answer);
         }
     }
 }
@@ -430,20 +432,20 @@ impl State {
 }
 
 /// Executes a request on a node. The node gets no timeout, because the client's [`Wire`] enforces it.
-async fn execute(node: &MemoryBackend, request: &Request) -> Answer {
+async fn execute(node: &MemoryBackend, request: &Request) -> Outcome {
     let Request { resources, token, shared, .. } = request;
     let shared = *shared;
     match &request.verb {
         Verb::Acquire(ttl) => {
             let mut acquire = Acquire::new(resources, token, *ttl, Duration::MAX);
             (acquire.shared, acquire.names_holder) = (shared, true);
-            node.acquire(acquire).await.map(Reply::Acquired)
+            Ok(node.acquire(acquire).await?.map(Reply::Acquired))
         }
         Verb::AcquireFenced { ttl, proposal, counter_ttl } => {
             let mut acquire = Acquire::new(resources, token, *ttl, Duration::MAX);
             acquire.names_holder = true;
             let request = AcquireFenced::new(acquire, *proposal, *counter_ttl);
-            node.acquire_fenced(request).await.map(Reply::Fenced)
+            Ok(node.acquire_fenced(request).await?.map(Reply::Fenced))
         }
         Verb::Raise { fence, ttl, counter_ttl } => {
             let request = match ttl {
@@ -453,31 +455,31 @@ async fn execute(node: &MemoryBackend, request: &Request) -> Answer {
                 }
                 None => Raise::new(resources, token, *fence, *counter_ttl, Duration::MAX),
             };
-            node.raise(request).await.map(Reply::Fenced)
+            Ok(node.raise(request).await?.map(Reply::Fenced))
         }
         Verb::Extend(ttl) => {
             let mut extend = Extend::new(resources, token, *ttl, Duration::MAX);
             extend.shared = shared;
-            node.extend(extend).await.map(Reply::Acquired)
+            Ok(node.extend(extend).await?.map(Reply::Acquired))
         }
         Verb::Shorten(ttl) => {
             let mut shorten = Shorten::new(resources, token, *ttl, Duration::MAX);
             shorten.shared = shared;
-            node.shorten(shorten).await.map(Reply::Acquired)
+            Ok(Reply::Acquired(node.shorten(shorten).await?).into())
         }
         Verb::Replace(old, ttl) => {
             let mut replace = Replace::new(resources, old, token, *ttl, Duration::MAX);
             replace.shared = shared;
-            node.replace(replace).await.map(Reply::Acquired)
+            Ok(node.replace(replace).await?.map(Reply::Acquired))
         }
         Verb::Release => {
             let mut release = Release::new(resources, token, Duration::MAX);
             release.shared = shared;
-            node.release(release).await.map(Reply::Released)
+            Ok(node.release(release).await?.map(Reply::Released))
         }
         Verb::Annotate(note) => {
             let request = Annotate::new(resources, token, note.as_deref(), Duration::MAX);
-            node.annotate(request).await.map(|()| Reply::Annotated)
+            node.annotate(request).await.map(|()| Reply::Annotated.into())
         }
     }
 }

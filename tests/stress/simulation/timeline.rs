@@ -9,7 +9,7 @@ use std::{
 
 use redlock_core::node::{AcquireReply, FencedReply, ReleaseReply};
 
-use super::network::{Answer, Reply, Request, Verb};
+use super::network::{Outcome, Reply, Request, Verb};
 
 /// A shared log of events. The default value discards all events without formatting them.
 #[derive(Clone, Debug, Default)]
@@ -54,9 +54,9 @@ impl Timeline {
         self.link(at, request.client, request.node, || format!("{} {what}", describe(request)));
     }
 
-    pub(super) fn answer(&self, at: Duration, request: &Request, answer: &Answer) {
+    pub(super) fn answer(&self, at: Duration, request: &Request, answer: &Outcome) {
         self.link(at, request.client, request.node, || {
-            let answer = match answer {
+            let answer = match answer.as_ref().map(|answer| &answer.reply) {
                 Ok(Reply::Acquired(AcquireReply::Granted)) => "granted".to_owned(),
                 Ok(Reply::Fenced(FencedReply::Granted { counter })) => format!("granted, {counter}"),
                 Ok(Reply::Acquired(_) | Reply::Fenced(_)) => "refused".to_owned(),

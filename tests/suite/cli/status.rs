@@ -258,7 +258,7 @@ fn forbidden_info_command_is_only_a_warning_if_unknown_uptimes_vote() {
     assert_eq!((ended.code, ended.out.matches(warning).count()), (0, 3), "{ended:?}");
     let ended = status("--max-ttl 1m");
     assert_eq!(ended.code, 78, "{ended:?}");
-    assert!(ended.out.contains("no vote: rejected: the Redis user may not call INFO"), "{ended:?}");
+    assert!(ended.out.contains("no vote: rejected: the client cannot read the server's INFO"), "{ended:?}");
 }
 
 #[test]

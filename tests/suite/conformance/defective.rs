@@ -15,8 +15,8 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use redlock_core::{
     BackendError, KeyState, LockBackend, MemoryBackend, Resources, Runtime as _, Token,
     node::{
-        Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Inspect, Raise,
-        Release, ReleaseReply, Replace, ServerInfo, Shorten, Watch,
+        Acquire, AcquireFenced, AcquireReply, Annotate, Answer, Extend, FencedReply, HoldBack, Inspect,
+        Raise, Release, ReleaseReply, Replace, Shorten, Watch,
     },
 };
 use redlock_tests::{harness::Harness, harness::sim_runtime::SimRuntime};
@@ -28,16 +28,14 @@ pub(super) enum Fault {
     Before(fn(&Defective, &mut AnyRequest)),
     /// Returns the function's reply instead of sending the request. If the function returns `None`, the
     /// request is sent as usual.
-    Instead(fn(&Defective, &mut AnyRequest) -> Option<Answer>),
+    Instead(fn(&Defective, &mut AnyRequest) -> Option<Outcome>),
     /// Returns the reply of an async function instead of sending the request. This variant is for faults that
     /// need to sleep, yield or wait for the node.
-    InsteadAsync(fn(Defective, AnyRequest) -> BoxFuture<'static, Answer>),
+    InsteadAsync(fn(Defective, AnyRequest) -> BoxFuture<'static, Outcome>),
     /// Sends the request as soon as the backend's method is called, even if the future is never polled.
     SentBeforePoll,
-    /// Replaces the result of `LockBackend::server`.
-    Server(fn(&Defective) -> Option<Arc<ServerInfo>>),
-    /// Replaces the result of `LockBackend::uptime`.
-    Uptime(fn(&Defective) -> Result<Duration, BackendError>),
+    /// Changes the facts in the request's answer.
+    Facts(fn(&Defective, &mut Answer<()>)),
 }
 
 /// The type of a request. `Any` is only used in defects, where it selects requests of every type.
@@ -87,7 +85,7 @@ impl AnyRequest {
     }
 }
 
-pub(super) type Answer = Result<Reply, BackendError>;
+pub(super) type Outcome = Result<Reply, BackendError>;
 
 /// A node's reply to a request of any type.
 #[derive(Clone, Debug)]
@@ -117,6 +115,8 @@ pub(super) struct Defective {
     pub(super) only_watch: Arc<tokio::sync::Mutex<()>>,
     /// A mutex for defects in which each instance runs one request at a time.
     pub(super) connection: Arc<tokio::sync::Mutex<()>>,
+    /// The facts in the node's latest answer. Every answer gets them, even if a fault has made up its reply.
+    facts: Arc<Mutex<Answer<()>>>,
 }
 
 impl Defective {
@@ -131,6 +131,7 @@ impl Defective {
             memory: Arc::default(),
             only_watch: Arc::default(),
             connection: Arc::default(),
+            facts: Arc::new(Mutex::new(().into())),
         }
     }
 
@@ -204,7 +205,7 @@ impl Defective {
     }
 
     /// Sets the fencing counter of every resource in the request, and returns a grant with that value.
-    pub(super) fn set_counters(&self, request: &AnyRequest, counter: u64) -> Answer {
+    pub(super) fn set_counters(&self, request: &AnyRequest, counter: u64) -> Outcome {
         let number = NonZeroU64::new(counter).unwrap();
         request.names.iter().for_each(|name| self.node.set_counter(name, number));
         Ok(Reply::Counter(number))
@@ -212,29 +213,29 @@ impl Defective {
 
     /// Sends the request to the node and returns the reply without waiting. Panics if the node does not reply
     /// immediately, for example because the node is paused.
-    pub(super) fn send_now(&self, request: &AnyRequest) -> Answer {
+    pub(super) fn send_now(&self, request: &AnyRequest) -> Outcome {
         self.send(request).now_or_never().expect("a node in memory replies at once")
     }
 
     /// Waits for the request's timeout and then fails, like a watch that never receives a notification.
-    pub(super) async fn time_out(&self, request: &AnyRequest) -> Answer {
+    pub(super) async fn time_out(&self, request: &AnyRequest) -> Outcome {
         self.runtime.sleep(request.timeout).await;
         Err(BackendError::timed_out(request.timeout))
     }
 
     /// Sends the request to the node without applying the fault.
-    pub(super) async fn send(&self, request: &AnyRequest) -> Answer {
+    pub(super) async fn send(&self, request: &AnyRequest) -> Outcome {
         let AnyRequest { names, token, ttl, timeout, shared, counter_ttl, .. } = request;
         let (ttl, timeout, shared, counter_ttl) = (*ttl, *timeout, *shared, *counter_ttl);
         let mut acquire = Acquire::new(names, token, ttl, timeout);
         acquire.shared = shared;
         Ok(match request.verb {
             Verb::Any => unreachable!("no request has this verb"),
-            Verb::Acquire => self.node.acquire(acquire).await?.into(),
+            Verb::Acquire => self.reply_of(self.node.acquire(acquire).await?).into(),
             Verb::Extend => {
                 let mut extend = Extend::new(names, token, ttl, timeout);
                 extend.shared = shared;
-                self.node.extend(extend).await?.into()
+                self.reply_of(self.node.extend(extend).await?).into()
             }
             Verb::Shorten => {
                 let mut shorten = Shorten::new(names, token, ttl, timeout);
@@ -244,22 +245,22 @@ impl Defective {
             Verb::Replace => {
                 let mut replace = Replace::new(names, token, &request.new_token, ttl, timeout);
                 replace.shared = shared;
-                self.node.replace(replace).await?.into()
+                self.reply_of(self.node.replace(replace).await?).into()
             }
             Verb::Release => {
                 let mut release = Release::new(names, token, timeout);
                 release.shared = shared;
-                self.node.release(release).await?.into()
+                self.reply_of(self.node.release(release).await?).into()
             }
             Verb::AcquireFenced => {
                 let fenced = AcquireFenced::new(acquire, request.number, counter_ttl);
-                self.node.acquire_fenced(fenced).await?.into()
+                self.reply_of(self.node.acquire_fenced(fenced).await?).into()
             }
             Verb::Raise => {
                 let fence = NonZeroU64::new(request.number).unwrap();
                 let mut raise = Raise::new(names, token, fence, counter_ttl, timeout);
                 raise.ttl = Some(ttl).filter(|ttl| !ttl.is_zero());
-                self.node.raise(raise).await?.into()
+                self.reply_of(self.node.raise(raise).await?).into()
             }
             Verb::HoldBack => {
                 self.node.hold_back(HoldBack::new(names, ttl, timeout)).await?;
@@ -272,7 +273,7 @@ impl Defective {
             Verb::Inspect => {
                 let mut inspect = Inspect::new(names, timeout);
                 inspect.notes = request.include_notes;
-                Reply::Keys(self.node.inspect(inspect).await?)
+                Reply::Keys(self.reply_of(self.node.inspect(inspect).await?))
             }
             Verb::Watch => {
                 let watch = Watch::new(names, timeout);
@@ -282,8 +283,25 @@ impl Defective {
         })
     }
 
+    /// Keeps the facts in one of the node's answers, and returns the reply.
+    fn reply_of<T>(&self, answer: Answer<T>) -> T {
+        *self.facts.lock().unwrap() = Answer::new((), answer.server, answer.uptime);
+        answer.reply
+    }
+
+    /// Returns the facts for the answer to a request of this type.
+    fn facts(&self, verb: Verb) -> Answer<()> {
+        let mut facts = self.facts.lock().unwrap().clone();
+        if let Fault::Facts(change) = self.fault
+            && [Verb::Any, verb].contains(&self.verb)
+        {
+            change(self, &mut facts);
+        }
+        facts
+    }
+
     /// Handles a request from the suite, and applies the fault if the request is of the affected type.
-    async fn handle(self, mut request: AnyRequest) -> Answer {
+    async fn handle(self, mut request: AnyRequest) -> Outcome {
         if self.verb == Verb::Any || self.verb == request.verb {
             match self.fault {
                 Fault::Before(change) => change(&self, &mut request),
@@ -293,7 +311,7 @@ impl Defective {
                     }
                 }
                 Fault::InsteadAsync(reply) => return reply(self, request).await,
-                Fault::SentBeforePoll | Fault::Server(_) | Fault::Uptime(_) => {}
+                Fault::SentBeforePoll | Fault::Facts(_) => {}
             }
         }
         self.send(&request).await
@@ -301,11 +319,13 @@ impl Defective {
 
     /// Returns the future that handles the request. For `Fault::SentBeforePoll`, also polls the future once,
     /// so that the request takes effect before the caller polls it.
-    fn begin<T: From<Reply> + Send + 'static>(
+    fn begin<T: FromReply + Send + 'static>(
         &self,
         request: AnyRequest,
     ) -> BoxFuture<'static, Result<T, BackendError>> {
-        let mut future = self.clone().handle(request).map(|answer| answer.map(T::from)).boxed();
+        let (backend, verb) = (self.clone(), request.verb);
+        let convert = move |outcome: Outcome| Ok(T::from_reply(outcome?, backend.facts(verb)));
+        let mut future = self.clone().handle(request).map(convert).boxed();
         let sent = if let Fault::SentBeforePoll = self.fault { future.as_mut().now_or_never() } else { None };
         sent.map_or(future, |answer| ready(answer).boxed())
     }
@@ -354,33 +374,33 @@ macro_rules! request_methods {
 
 impl LockBackend for Defective {
     request_methods! { request;
-        acquire: Acquire => AcquireReply {
+        acquire: Acquire => Answer<AcquireReply> {
             token: request.token.clone(),
             ttl: request.ttl,
             shared: request.shared,
             names_holder: request.names_holder
         };
-        extend: Extend => AcquireReply {
+        extend: Extend => Answer<AcquireReply> {
             token: request.token.clone(), ttl: request.ttl, shared: request.shared
         };
         shorten: Shorten => AcquireReply {
             token: request.token.clone(), ttl: request.ttl, shared: request.shared
         };
-        replace: Replace => AcquireReply {
+        replace: Replace => Answer<AcquireReply> {
             token: request.old.clone(),
             new_token: request.new.clone(),
             ttl: request.ttl,
             shared: request.shared
         };
-        release: Release => ReleaseReply { token: request.token.clone(), shared: request.shared };
-        acquire_fenced: AcquireFenced => FencedReply {
+        release: Release => Answer<ReleaseReply> { token: request.token.clone(), shared: request.shared };
+        acquire_fenced: AcquireFenced => Answer<FencedReply> {
             token: request.token.clone(),
             ttl: request.ttl,
             names_holder: request.names_holder,
             number: request.proposal,
             counter_ttl: request.counter_ttl
         };
-        raise: Raise => FencedReply {
+        raise: Raise => Answer<FencedReply> {
             token: request.token.clone(),
             ttl: request.ttl.unwrap_or_default(),
             number: request.fence.get(),
@@ -390,7 +410,7 @@ impl LockBackend for Defective {
         annotate: Annotate => () {
             token: request.token.clone(), note: request.note.map(ToOwned::to_owned)
         };
-        inspect: Inspect => Vec<KeyState> { include_notes: request.notes };
+        inspect: Inspect => Answer<Vec<KeyState>> { include_notes: request.notes };
         watch: Watch => () { shared: request.shared };
     }
 
@@ -408,14 +428,6 @@ impl LockBackend for Defective {
 
     fn can_annotate(&self) -> bool {
         true
-    }
-
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        if let Fault::Server(fault) = self.fault { fault(self) } else { self.node.server() }
-    }
-
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        if let Fault::Uptime(fault) = self.fault { fault(self) } else { self.node.uptime() }
     }
 }
 
@@ -441,6 +453,23 @@ reply_conversions! {
     Reply => Vec<KeyState> { Reply::Keys(states) => states, _ => Self::new() }
 }
 
-impl From<Reply> for () {
-    fn from(_: Reply) -> Self {}
+/// A type that a method of `LockBackend` returns.
+trait FromReply {
+    fn from_reply(reply: Reply, facts: Answer<()>) -> Self;
+}
+
+impl<T: From<Reply>> FromReply for Answer<T> {
+    fn from_reply(reply: Reply, facts: Answer<()>) -> Self {
+        facts.map(|()| reply.into())
+    }
+}
+
+impl FromReply for AcquireReply {
+    fn from_reply(reply: Reply, _: Answer<()>) -> Self {
+        reply.into()
+    }
+}
+
+impl FromReply for () {
+    fn from_reply(_: Reply, _: Answer<()>) -> Self {}
 }

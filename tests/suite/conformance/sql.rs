@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::{RngExt as _, SeedableRng as _, rngs::ChaCha8Rng};
 use redlock_core::Runtime as _;
 
-use super::defective::{Answer, AnyRequest, Defective, Reply, Verb};
+use super::defective::{AnyRequest, Defective, Outcome, Reply, Verb};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mistake {
@@ -39,7 +39,7 @@ pub(super) enum Mistake {
 }
 
 /// Runs a request on the instance's connection, with `mistake` if the mistake applies to the request.
-pub(super) async fn run(backend: Defective, request: AnyRequest, mistake: Mistake) -> Answer {
+pub(super) async fn run(backend: Defective, request: AnyRequest, mistake: Mistake) -> Outcome {
     if request.verb == Verb::Watch {
         return backend.send(&request).await;
     }
@@ -90,7 +90,7 @@ pub(super) async fn run(backend: Defective, request: AnyRequest, mistake: Mistak
 }
 
 /// Returns the reply of the faulty code, or `None` if the request must be executed correctly.
-async fn with_mistake(backend: &Defective, request: &AnyRequest, mistake: Mistake) -> Option<Answer> {
+async fn with_mistake(backend: &Defective, request: &AnyRequest, mistake: Mistake) -> Option<Outcome> {
     // The backend sends one statement for each key.
     let gap = || backend.runtime.sleep(Duration::from_micros(10) * request.names.len() as u32);
     let is_acquire = request.verb == Verb::Acquire && !request.shared;

@@ -83,7 +83,7 @@ impl ScriptedServer {
 
 async fn acquire(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
     let (resources, token) = ("a".into(), "0".repeat(40).parse().unwrap());
-    node.acquire(Acquire::new(&resources, &token, SOON, SOON)).await
+    node.acquire(Acquire::new(&resources, &token, SOON, SOON)).await.map(|answer| answer.reply)
 }
 
 #[rstest]

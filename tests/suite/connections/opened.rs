@@ -80,7 +80,7 @@ async fn repeated_acquire_is_granted_without_extending_the_ttl(#[values(RedisRs,
     assert_eq!(acquire(&*node, "a", SOON).await.unwrap(), AcquireReply::Granted);
     let (resources, token) = ("a".into(), token());
     let again = node.acquire(Acquire::new(&resources, &token, 2 * TTL, SOON));
-    assert_eq!(again.await.unwrap(), AcquireReply::Granted);
+    assert_eq!(again.await.unwrap().reply, AcquireReply::Granted);
     assert!(server.ttl("a").unwrap() <= TTL);
 }
 

@@ -19,7 +19,7 @@ use redlock_tests::harness::server::Server;
 
 use crate::connections::requests::{
     SOON, TTL, acquire, assert_acquire_fails, assert_locking_works, assert_single_node_works,
-    assert_times_out, manager_of,
+    assert_times_out, manager_of, trusting_manager_of,
 };
 
 /// Returns a `ConnectionManager` that connects on first use and does not retry a failed connection attempt.
@@ -42,7 +42,7 @@ async fn locking_works_with_every_connection_type() {
     )
     .await;
     assert_locking_works(
-        &manager_of(servers.iter().map(|server| RedisBackend::new(lazy_manager(server)))),
+        &trusting_manager_of(servers.iter().map(|server| RedisBackend::new(lazy_manager(server)))),
         &servers,
     )
     .await;
@@ -51,7 +51,7 @@ async fn locking_works_with_every_connection_type() {
         let connection = server.connection_without_timeouts().await;
         nodes.push(RedisBackend::new(connection).with_name(server.address()));
     }
-    assert_locking_works(&manager_of(nodes), &servers).await;
+    assert_locking_works(&trusting_manager_of(nodes), &servers).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,7 +62,7 @@ async fn node_uses_a_rotated_password_when_it_reconnects() {
     let node = RedisBackend::from_clients(move || {
         Client::open(format!("redis://:{}@{address}", current_password.lock().unwrap()))
     });
-    let redlock = manager_of([node]);
+    let redlock = trusting_manager_of([node]);
     assert_locking_works(&redlock, slice::from_ref(&server)).await;
     server.set_password("new");
     server.command::<()>(&["CLIENT", "KILL", "TYPE", "normal"]);
@@ -95,7 +95,7 @@ async fn locking_works_over_a_unix_socket() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_manager_recovers_after_an_outage() {
     let mut servers = [Server::start()];
-    let redlock = manager_of([RedisBackend::new(lazy_manager(&servers[0]))]);
+    let redlock = trusting_manager_of([RedisBackend::new(lazy_manager(&servers[0]))]);
     assert_locking_works(&redlock, &servers).await;
     servers[0].kill();
     for _ in 0..3 {

@@ -26,7 +26,7 @@ const TTL: Duration = Duration::from_secs(60);
 
 async fn acquire(node: &dyn LockBackend) -> Result<Vote, BackendError> {
     let token: Token = "00112233445566778899aabbccddeeff".parse().expect("a token");
-    node.acquire(Acquire::new(&Resources::from("a"), &token, TTL, SOON)).await
+    node.acquire(Acquire::new(&Resources::from("a"), &token, TTL, SOON)).await.map(|answer| answer.reply)
 }
 
 /// Returns a URL for `server` that makes the client send both `AUTH` and `SELECT` when it connects.
@@ -126,6 +126,7 @@ async fn handshake_errors_are_transient_unless_certain_to_recur(
 fn restrictive_proxy() -> Fake {
     Fake::start(|command: &Command| match &*command.words[0] {
         "CLIENT" | "INFO" | "HELLO" => Reply::Close,
+        "EVAL" if !command.is_lock_request() => Reply::say("$21\r\nuptime_in_seconds:100"),
         _ => Reply::usual(command),
     })
 }

@@ -36,7 +36,7 @@ pub(crate) async fn acquire(
     key: &str,
     timeout: Duration,
 ) -> Result<AcquireReply, BackendError> {
-    node.acquire(Acquire::new(&Resources::from(key), &token(), TTL, timeout)).await
+    node.acquire(Acquire::new(&Resources::from(key), &token(), TTL, timeout)).await.map(|answer| answer.reply)
 }
 
 /// Asserts that an acquire request fails with an error of the given `kind`, at most `MAX_DELAY` after its
@@ -91,4 +91,11 @@ pub(crate) fn manager_of<B: LockBackend>(nodes: impl IntoIterator<Item = B>) -> 
 /// runtime while it starts, which is not allowed inside an async test.
 pub(crate) fn proxy_to(server: &Server) -> Proxy {
     thread::scope(|scope| scope.spawn(|| Proxy::to(server)).join()).expect("a proxy")
+}
+
+/// Returns a lock manager over callers' redis-rs connections. They hide their addresses, so a new server
+/// would otherwise wait.
+pub(crate) fn trusting_manager_of<B: LockBackend>(nodes: impl IntoIterator<Item = B>) -> Redlock {
+    let builder = Redlock::builder(TokioRuntime::current()).nodes(nodes).trust_restarted_servers();
+    builder.node_timeout(SOON).build().expect("the list of nodes is valid")
 }

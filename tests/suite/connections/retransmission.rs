@@ -34,12 +34,17 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
 fn manager_of(node: impl LockBackend) -> Redlock {
-    Redlock::builder(TokioRuntime::current()).node(node).node_timeout(NODE_TIMEOUT).build().unwrap()
+    Redlock::builder(TokioRuntime::current())
+        .node(node)
+        .trust_restarted_servers()
+        .node_timeout(NODE_TIMEOUT)
+        .build()
+        .unwrap()
 }
 
 async fn acquire(node: &(impl LockBackend + ?Sized)) -> Result<AcquireReply, BackendError> {
     let token: Token = TOKEN.parse().unwrap();
-    node.acquire(Acquire::new(&"a".into(), &token, TTL, SOON)).await
+    node.acquire(Acquire::new(&"a".into(), &token, TTL, SOON)).await.map(|answer| answer.reply)
 }
 
 /// Asserts that `node` does not resend a command when the connection breaks before the reply arrives. The

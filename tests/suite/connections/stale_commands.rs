@@ -86,7 +86,7 @@ async fn node_does_not_resend_a_command_after_a_lost_reply(#[values(RedisRs, Fre
     assert_eq!(acquire(&*node, "a", SOON).await.unwrap(), AcquireReply::Granted);
     let (resources, token) = (Resources::from("a"), token());
     let released = node.release(Release::new(&resources, &token, SOON)).await.unwrap();
-    assert_eq!(released, ReleaseReply::Removed);
+    assert_eq!(released.reply, ReleaseReply::Removed);
     assert_eq!(settled_key_count(&server).await, 1, "the lost request has run a second time");
     assert_eq!(proxy.sent(token.as_str()), sent + 3, "a command was sent twice");
 }

@@ -10,7 +10,9 @@ use std::{
 use futures_util::future::join_all;
 use redlock_core::{
     BackendError, Error, KeyState, LockBackend, LockRequest, Redlock, async_trait,
-    node::{Acquire, AcquireFenced, AcquireReply, Extend, FencedReply, Inspect, Release, ReleaseReply},
+    node::{
+        Acquire, AcquireFenced, AcquireReply, Answer, Extend, FencedReply, Inspect, Release, ReleaseReply,
+    },
 };
 use redlock_tests::harness::{Harness, ms, s};
 
@@ -97,23 +99,23 @@ struct Unresponsive {
 
 #[async_trait]
 impl LockBackend for Unresponsive {
-    async fn acquire(&self, _: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, _: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         pending().await
     }
 
-    async fn acquire_fenced(&self, _: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
+    async fn acquire_fenced(&self, _: AcquireFenced<'_>) -> Result<Answer<FencedReply>, BackendError> {
         pending().await
     }
 
-    async fn extend(&self, _: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, _: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         pending().await
     }
 
-    async fn release(&self, _: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, _: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         pending().await
     }
 
-    async fn inspect(&self, _: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
+    async fn inspect(&self, _: Inspect<'_>) -> Result<Answer<Vec<KeyState>>, BackendError> {
         pending().await
     }
 

@@ -19,7 +19,7 @@ use std::{
 use futures_util::future::join_all;
 use redlock_core::{
     BackendError, BackendErrorKind, KeyState, LockBackend, MemoryBackend, Redlock, Runtime as _, async_trait,
-    node::{Acquire, AcquireReply, Extend, HoldBack, Inspect, Release, ReleaseReply, Watch},
+    node::{Acquire, AcquireReply, Answer, Extend, HoldBack, Inspect, Release, ReleaseReply, Watch},
 };
 use redlock_tests::{
     harness::sim_runtime::SimRuntime,
@@ -73,22 +73,22 @@ impl fmt::Debug for Jittery {
 
 #[async_trait]
 impl LockBackend for Jittery {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.wait_to_send().await;
         self.node.acquire(request).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.wait_to_send().await;
         self.node.extend(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.wait_to_send().await;
         self.node.release(request).await
     }
 
-    async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
+    async fn inspect(&self, request: Inspect<'_>) -> Result<Answer<Vec<KeyState>>, BackendError> {
         self.wait_to_send().await;
         self.node.inspect(request).await
     }
@@ -319,15 +319,15 @@ struct Unresponsive;
 
 #[async_trait]
 impl LockBackend for Unresponsive {
-    async fn acquire(&self, _: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, _: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         pending().await
     }
 
-    async fn extend(&self, _: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, _: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         pending().await
     }
 
-    async fn release(&self, _: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, _: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         pending().await
     }
 

@@ -11,12 +11,10 @@ use std::{
 
 use futures_util::future::join_all;
 use redlock_core::{
-    BackendError, BackendErrorKind, ConfigError, Error, Lock, LockBackend, MemoryBackend, Redlock,
-    async_trait,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply, ServerInfo},
+    BackendError, ConfigError, Error, Lock, LockBackend, MemoryBackend, Redlock, async_trait,
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply, Uptime},
 };
-use redlock_tests::harness::{Harness, ms, outcome_codes, s};
-use rstest::rstest;
+use redlock_tests::harness::{Harness, Interceptor, ms, outcome_codes, s};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -127,13 +125,11 @@ fn trusted_servers_vote_at_once_after_an_empty_restart() {
     });
 }
 
-#[rstest]
-fn known_node_has_no_vote_until_its_new_server_is_identified(
-    #[values(BackendErrorKind::Transient, BackendErrorKind::Indeterminate)] pending: BackendErrorKind,
-) {
+#[test]
+fn known_node_has_no_vote_until_its_new_server_is_identified() {
     Harness::new(1).test(async |harness| {
         let is_identified = Arc::new(AtomicBool::new(true));
-        let second = harness.redlock_over(|node| LateIdentity::new(node, &is_identified, pending));
+        let second = harness.redlock_over(|node| LateIdentity::new(node, &is_identified));
         let _first = harness.redlock().lock("x", TTL).await.unwrap();
         assert!(matches!(second.try_lock("x", TTL).await, Err(Error::Contended(_))));
         harness.sleep(100).await;
@@ -149,29 +145,37 @@ fn known_node_has_no_vote_until_its_new_server_is_identified(
 }
 
 #[test]
-fn new_node_has_no_vote_while_its_uptime_is_pending_unless_its_server_keeps_ignoring_the_question() {
-    use BackendErrorKind::{Indeterminate, Transient};
-
+fn new_node_has_no_vote_for_as_long_as_its_uptime_is_pending() {
     Harness::new(1).test(async |harness| {
-        for (pending, sets_max_ttl, votes) in
-            [(Transient, false, false), (Indeterminate, false, true), (Indeterminate, true, false)]
-        {
-            let node = LateIdentity::new(harness.nodes[0].clone(), &Arc::default(), pending);
-            let builder = Redlock::builder(harness.runtime.clone()).node(node);
-            let builder = if sets_max_ttl { builder.max_ttl(TTL).unknown_uptime_votes() } else { builder };
-            match builder.build().unwrap().try_lock(format!("{pending} {votes}"), TTL).await {
-                Ok(_) => assert!(votes, "{pending}"),
-                Err(error) => assert!(!votes && matches!(error, Error::NoQuorum(_)), "{pending}: {error}"),
-            }
+        let builder = || harness.builder_over(|node| LateIdentity::new(node, &Arc::default()));
+        for builder in [builder(), builder().max_ttl(TTL).unknown_uptime_votes()] {
+            let error = builder.build().unwrap().lock("x", TTL).acquire_timeout(s(600)).await.unwrap_err();
+            assert!(
+                matches!(error, Error::NoQuorum(_)) && error.to_string().contains("not reported"),
+                "{error}"
+            );
         }
+    });
+}
+
+#[test]
+fn wrapper_that_forwards_only_three_methods_is_guarded() {
+    Harness::new(1).test(async |harness| {
+        let wrapped = || harness.redlock_over(|node| Interceptor::new(node, |_, request| request));
+        let first = wrapped().lock("x", TTL).await.unwrap();
+        harness.nodes[0].restart_empty();
+        assert!(matches!(wrapped().try_lock("x", TTL).await, Err(Error::NoQuorum(_))) && first.is_valid());
     });
 }
 
 #[test]
 fn backend_that_reports_only_an_uptime_is_guarded() {
     Harness::new(1).test(async |harness| {
-        let redlock =
-            harness.redlock_over(|node| LateIdentity { node, is_identified: Arc::default(), pending: None });
+        let redlock = harness.redlock_over(|node| LateIdentity {
+            node,
+            is_identified: Arc::default(),
+            knows_uptime: true,
+        });
         assert!(redlock.try_lock("x", TTL).await.is_ok());
         harness.nodes[0].restart_empty();
         let (lock, took) = harness.timed(redlock.lock("y", TTL).retry_forever()).await;
@@ -239,38 +243,31 @@ fn pool_is_not_contended_if_only_waiting_servers_show_a_holder_of_one_name() {
 struct LateIdentity {
     node: MemoryBackend,
     is_identified: Arc<AtomicBool>,
-    /// The kind of error that `uptime` returns until the server is identified, if any.
-    pending: Option<BackendErrorKind>,
+    /// Whether the backend knows the uptime even before it has identified the server.
+    knows_uptime: bool,
 }
 
 impl LateIdentity {
-    fn new(node: MemoryBackend, is_identified: &Arc<AtomicBool>, pending: BackendErrorKind) -> Self {
-        Self { node, is_identified: is_identified.clone(), pending: Some(pending) }
+    fn new(node: MemoryBackend, is_identified: &Arc<AtomicBool>) -> Self {
+        Self { node, is_identified: is_identified.clone(), knows_uptime: false }
     }
 }
 
 #[async_trait]
 impl LockBackend for LateIdentity {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        self.node.acquire(request).await
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
+        let answer = self.node.acquire(request).await?;
+        if self.is_identified.load(Relaxed) {
+            return Ok(answer);
+        }
+        Ok(Answer::new(answer.reply, None, if self.knows_uptime { answer.uptime } else { Uptime::Pending }))
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.node.extend(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.node.release(request).await
-    }
-
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.node.server().filter(|_| self.is_identified.load(Relaxed))
-    }
-
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        match self.pending.filter(|_| self.server().is_none()) {
-            Some(kind) => Err(BackendError::new(kind, "not known yet")),
-            None => self.node.uptime(),
-        }
     }
 }

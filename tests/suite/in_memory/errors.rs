@@ -5,7 +5,7 @@ use std::io;
 
 use redlock_core::{
     BackendError, BackendErrorKind, Error, LockBackend, LockParts, MemoryBackend, Token, async_trait,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply, Replace},
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply, Replace},
 };
 use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s, unconfirmed};
 
@@ -39,19 +39,19 @@ impl Echo {
 
 #[async_trait]
 impl LockBackend for Echo {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.fail("acquire", &[request.token])
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.fail("extend", &[request.token])
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.fail("release", &[request.token])
     }
 
-    async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
+    async fn replace(&self, request: Replace<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.fail("replace", &[request.old, request.new])
     }
 }

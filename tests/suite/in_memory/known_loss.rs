@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use redlock_core::{
     BackendError, BackendErrorKind, Error, Lease, LockBackend, LockRequest, LossCause, MemoryBackend,
     Redlock, Runtime as _, UnlockOutcome,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply, Shorten},
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply, Shorten},
 };
 use redlock_tests::harness::{Harness, Interceptor, loss_cause, ms, s, sim_runtime::SimRuntime, unconfirmed};
 
@@ -221,15 +221,15 @@ struct BreaksAfterShortening(MemoryBackend, SimRuntime, AtomicBool);
 
 #[async_trait]
 impl LockBackend for BreaksAfterShortening {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.0.acquire(request).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.0.extend(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.0.release(request).await
     }
 

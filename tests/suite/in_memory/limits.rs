@@ -14,7 +14,7 @@ use std::{
 use redlock_core::{
     BackendError, BackendErrorKind, ConfigError, Error, InvalidRequest, LockBackend, MAX_TTL, MemoryBackend,
     Redlock, Runtime, async_trait,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply},
 };
 use redlock_tests::harness::{Harness, ms, s};
 
@@ -182,15 +182,15 @@ impl Hanging {
 
 #[async_trait]
 impl LockBackend for Hanging {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.hang(request.caller_enforces_timeout).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.hang(request.caller_enforces_timeout).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.hang(request.caller_enforces_timeout).await
     }
 

@@ -8,7 +8,7 @@ use std::future::pending;
 use redlock_core::{
     BackendError, BackendErrorKind, ConfigError, Error, InvalidRequest, KeyState, LockBackend, MemoryBackend,
     Note, async_trait,
-    node::{Acquire, AcquireReply, Annotate, Extend, Inspect, Release, ReleaseReply, Replace},
+    node::{Acquire, AcquireReply, Annotate, Answer, Extend, Inspect, Release, ReleaseReply, Replace},
 };
 use redlock_tests::harness::{Harness, MinimalBackend, ms, s};
 
@@ -282,7 +282,7 @@ async fn inspected_notes(harness: &Harness, name: &str) -> Vec<Option<String>> {
     let mut notes = Vec::new();
     for node in &harness.nodes {
         let states = node.inspect(Inspect::new(&name.into(), s(1)).with_notes()).await.unwrap();
-        notes.extend(states.into_iter().map(|state| match state {
+        notes.extend(states.reply.into_iter().map(|state| match state {
             KeyState::Held { note, .. } => note,
             _ => None,
         }));
@@ -315,19 +315,19 @@ impl Noteless {
 
 #[async_trait]
 impl LockBackend for Noteless {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.0.acquire(request).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.0.extend(request).await
     }
 
-    async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
+    async fn replace(&self, request: Replace<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.0.replace(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.0.release(request).await
     }
 
@@ -339,7 +339,7 @@ impl LockBackend for Noteless {
         self.fail().await
     }
 
-    async fn inspect(&self, _: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
+    async fn inspect(&self, _: Inspect<'_>) -> Result<Answer<Vec<KeyState>>, BackendError> {
         self.fail().await
     }
 }

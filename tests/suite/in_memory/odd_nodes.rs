@@ -3,7 +3,7 @@
 
 use redlock_core::{
     BackendError, BackendErrorKind, LockBackend, MemoryBackend, async_trait,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply},
 };
 
 /// A node that fails with a transient error whenever a release includes the resource "stubborn".
@@ -12,15 +12,15 @@ pub(crate) struct Stubborn(pub(crate) MemoryBackend);
 
 #[async_trait]
 impl LockBackend for Stubborn {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.0.acquire(request).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.0.extend(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         if request.resources.iter().any(|name| name == "stubborn") {
             return Err(BackendError::new(BackendErrorKind::Transient, "no"));
         }

@@ -9,7 +9,7 @@ use std::{
 use futures_util::future::join_all;
 use redlock_core::{
     BackendError, Error, LockBackend, LockRequest, Redlock, RedlockBuilder, UnlockOutcome, async_trait,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply},
 };
 use redlock_tests::harness::{Harness, confirmed, ms, s, sim_runtime::SimRuntime, unconfirmed};
 use rstest::rstest;
@@ -160,17 +160,17 @@ impl Recorder {
 
 #[async_trait]
 impl LockBackend for Recorder {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.record("acquire", request.timeout);
-        Ok(AcquireReply::Granted)
+        Ok(AcquireReply::Granted.into())
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.record("extend", request.timeout);
         pending().await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.record("release", request.timeout);
         pending().await
     }

@@ -16,7 +16,7 @@ use std::{
 use redlock_core::{
     BackendError, BackendErrorKind, LockBackend, LockRequest, MemoryBackend, Redlock, RedlockBuilder,
     Runtime as _, async_trait,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply, Watch},
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply, Watch},
 };
 use redlock_tests::{
     harness::sim_runtime::SimRuntime,
@@ -193,15 +193,15 @@ enum Notifications {
 
 #[async_trait]
 impl LockBackend for NotifyingNode {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.node.acquire(request).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.node.extend(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.node.release(request).await
     }
 

@@ -131,7 +131,7 @@ async fn inspect_method_reads_binary_lock_tokens_written_by_rslock() {
     let held = without_timeouts(theirs.lock("a", TTL)).await.unwrap();
     let node = RedisBackend::open(servers[0].url()).unwrap();
     let states = node.inspect(Inspect::new(&"a".into(), SOON)).await.unwrap();
-    let [state @ KeyState::Held { remaining, .. }] = &states[..] else { panic!("{states:?}") };
+    let [state @ KeyState::Held { remaining, .. }] = &states.reply[..] else { panic!("{states:?}") };
     assert_eq!(state, &KeyState::held(&held.val, *remaining));
 }
 

@@ -13,7 +13,7 @@ use fred::prelude::{ClientLike as _, Config};
 use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use redlock_core::{
     BackendError, BackendErrorKind, LockBackend, MemoryBackend, Redlock, TokioRuntime, async_trait,
-    node::{Acquire, AcquireReply, Annotate, Extend, HoldBack, Release, ReleaseReply, Shorten},
+    node::{Acquire, AcquireReply, Annotate, Answer, Extend, HoldBack, Release, ReleaseReply, Shorten},
 };
 use redlock_fred::FredBackend;
 use redlock_redis_rs::RedisBackend;
@@ -40,7 +40,12 @@ fn runtime(flavor: &str) -> Runtime {
 }
 
 fn manager<B: LockBackend>(nodes: impl IntoIterator<Item = B>) -> Redlock {
-    Redlock::builder(TokioRuntime::current()).nodes(nodes).node_timeout(SOON).build().unwrap()
+    Redlock::builder(TokioRuntime::current())
+        .nodes(nodes)
+        .trust_restarted_servers()
+        .node_timeout(SOON)
+        .build()
+        .unwrap()
 }
 
 /// A backend in which one request waits on a tokio timer until the runtime shuts down.
@@ -69,15 +74,15 @@ impl Timed {
 
 #[async_trait]
 impl LockBackend for Timed {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.send("acquire", self.node.acquire(request)).await
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.send("extend", self.node.extend(request)).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.send("release", self.node.release(request)).await
     }
 
@@ -285,7 +290,10 @@ fn library_thread_still_extends_and_releases_after_a_timeout(#[values("redis-rs"
         let (server, main) = (Server::start(), runtime("multi-thread"));
         let node = main.block_on(caller_managed(client, &server));
         let guard = runtime("current-thread").block_on(async {
-            let builder = Redlock::builder(TokioRuntime::current()).node(node).node_timeout(s(2));
+            let builder = Redlock::builder(TokioRuntime::current())
+                .node(node)
+                .trust_restarted_servers()
+                .node_timeout(s(2));
             let mut lock = builder.build().unwrap().lock("x", s(15)).await.unwrap();
             server.pause();
             lock.extend(s(15)).await.unwrap_err();

@@ -35,7 +35,12 @@ fn config(retries: usize) -> ConnectionManagerConfig {
 fn lazy_manager(servers: &[Server], config: &ConnectionManagerConfig, node_timeout: Duration) -> Redlock {
     let lazy = |server: &Server| ConnectionManager::new_lazy_with_config(server.client(), config.clone());
     let nodes = servers.iter().map(|server| RedisBackend::new(lazy(server).unwrap()));
-    Redlock::builder(TokioRuntime::current()).nodes(nodes).node_timeout(node_timeout).build().unwrap()
+    Redlock::builder(TokioRuntime::current())
+        .nodes(nodes)
+        .trust_restarted_servers()
+        .node_timeout(node_timeout)
+        .build()
+        .unwrap()
 }
 
 /// Returns a manager whose nodes are connected, but have not sent a request yet.
@@ -44,7 +49,8 @@ async fn connected_manager(
     config: &ConnectionManagerConfig,
     node_timeout: Duration,
 ) -> Redlock {
-    let mut builder = Redlock::builder(TokioRuntime::current()).node_timeout(node_timeout);
+    let mut builder =
+        Redlock::builder(TokioRuntime::current()).trust_restarted_servers().node_timeout(node_timeout);
     for server in servers {
         let connection = ConnectionManager::new_with_config(server.client(), config.clone()).await.unwrap();
         builder = builder.node(RedisBackend::new(connection));

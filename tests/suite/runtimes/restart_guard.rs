@@ -4,9 +4,6 @@
 //! empty. A second client then calls `try_lock`, while the idle connection of one of its runtimes still
 //! describes the old server process. The call pauses before and after each request, so that the test can
 //! choose where each step runs. Every test runs with `max_ttl` and with the default guard.
-//!
-//! When a runtime that has lent a connection ends, any call outside tokio in the same process can fail if it
-//! uses the restart guard. The tests that borrow connections therefore run in child processes.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +11,7 @@ use async_trait::async_trait;
 use futures_util::future::{BoxFuture, Either, FutureExt as _, select};
 use redlock_core::{
     Error, Lock, Redlock, RedlockBuilder, TokioRuntime,
-    node::{Acquire, AcquireReply, BackendError, Extend, LockBackend, Release, ReleaseReply, ServerInfo},
+    node::{Acquire, AcquireReply, Answer, BackendError, Extend, LockBackend, Release, ReleaseReply, Uptime},
 };
 use redlock_tests::harness::{adapter::Adapter, server::Server};
 use rstest::rstest;
@@ -22,8 +19,6 @@ use tokio::{
     runtime::{Builder, Runtime},
     sync::{mpsc, oneshot},
 };
-
-use super::child_process::in_child_process;
 
 /// A client that runs only on tokio, so that a caller outside tokio has to borrow a runtime's connection. The
 /// redis-rs adapter does not borrow in these tests, because they enable its `smol` feature.
@@ -66,19 +61,30 @@ fn guard_holds_if_a_delayed_request_is_sent_on_another_runtime(
 }
 
 #[rstest]
+fn call_that_moves_to_another_runtime_succeeds_on_a_healthy_server(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+    #[values(Some(TTL), None)] max_ttl: Option<Duration>,
+) {
+    let mut scene = Scene::new(max_ttl, |server| adapter.open(&server.url()));
+    let (first, other) = (current_thread(), current_thread());
+    let mut call = scene.call();
+    assert_eq!(first.block_on(call.step()), Step::AboutToSend);
+    assert_eq!(other.block_on(call.step()), Step::Granted);
+    assert!(first.block_on(call.finish()).unwrap().is_valid());
+}
+
+#[rstest]
 fn guard_holds_outside_tokio_if_the_lending_runtime_ends(
     #[values(Some(TTL), None)] max_ttl: Option<Duration>,
 ) {
-    in_child_process(|| {
-        let mut scene = Scene::new(max_ttl, borrowing_node);
-        let [lender, _idle] = [(); 2].map(|()| scene.connect(multi_thread()));
-        let held = scene.hold_and_restart();
-        scene.reconnect(&lender);
-        let mut call = scene.call();
-        smol::block_on(call.run_until_granted());
-        drop(lender);
-        assert_no_vote(smol::block_on(call.finish()), &held);
-    });
+    let mut scene = Scene::new(max_ttl, borrowing_node);
+    let [lender, _idle] = [(); 2].map(|()| scene.connect(multi_thread()));
+    let held = scene.hold_and_restart();
+    scene.reconnect(&lender);
+    let mut call = scene.call();
+    smol::block_on(call.run_until_granted());
+    drop(lender);
+    assert_no_vote(smol::block_on(call.finish()), &held);
 }
 
 /// A caller outside tokio borrows from the first multi-thread runtime in the node's list. Removing an earlier
@@ -87,32 +93,28 @@ fn guard_holds_outside_tokio_if_the_lending_runtime_ends(
 fn guard_holds_outside_tokio_if_an_unrelated_runtime_ends(
     #[values(Some(TTL), None)] max_ttl: Option<Duration>,
 ) {
-    in_child_process(|| {
-        let mut scene = Scene::new(max_ttl, borrowing_node);
-        let [brief, lender, _idle] =
-            [current_thread(), multi_thread(), multi_thread()].map(|runtime| scene.connect(runtime));
-        let held = scene.hold_and_restart();
-        scene.reconnect(&lender);
-        let mut call = scene.call();
-        smol::block_on(call.run_until_granted());
-        drop(brief);
-        assert_no_vote(smol::block_on(call.finish()), &held);
-    });
+    let mut scene = Scene::new(max_ttl, borrowing_node);
+    let [brief, lender, _idle] =
+        [current_thread(), multi_thread(), multi_thread()].map(|runtime| scene.connect(runtime));
+    let held = scene.hold_and_restart();
+    scene.reconnect(&lender);
+    let mut call = scene.call();
+    smol::block_on(call.run_until_granted());
+    drop(brief);
+    assert_no_vote(smol::block_on(call.finish()), &held);
 }
 
 #[rstest]
 fn call_outside_tokio_succeeds_if_unrelated_runtimes_end(
     #[values(Some(TTL), None)] max_ttl: Option<Duration>,
 ) {
-    in_child_process(|| {
-        let mut scene = Scene::new(max_ttl, borrowing_node);
-        let [earlier, _lender, later] =
-            [current_thread(), multi_thread(), multi_thread()].map(|runtime| scene.connect(runtime));
-        let mut call = scene.call();
-        smol::block_on(call.run_until_granted());
-        drop((earlier, later));
-        assert!(smol::block_on(call.finish()).unwrap().is_valid());
-    });
+    let mut scene = Scene::new(max_ttl, borrowing_node);
+    let [earlier, _lender, later] =
+        [current_thread(), multi_thread(), multi_thread()].map(|runtime| scene.connect(runtime));
+    let mut call = scene.call();
+    smol::block_on(call.run_until_granted());
+    drop((earlier, later));
+    assert!(smol::block_on(call.finish()).unwrap().is_valid());
 }
 
 fn assert_no_vote(result: Result<Lock, Error>, held: &Lock) {
@@ -232,39 +234,35 @@ impl Stepped {
         drop(self.pauses.send(Pause { step, resume }));
         resumed.await.unwrap_err();
     }
+
+    /// Makes the server's first process look old enough to vote, so that the tests need not wait for it.
+    fn aged<T>(&self, mut answer: Answer<T>) -> Answer<T> {
+        if answer.server.as_ref().is_some_and(|server| server.id.as_ref() == Some(&self.old_id)) {
+            answer.uptime = Uptime::AtLeast(2 * TTL);
+        }
+        answer
+    }
 }
 
 #[async_trait]
 impl LockBackend for Stepped {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         if request.resources.as_slice() != [NAME] {
-            return self.inner.acquire(request).await;
+            return Ok(self.aged(self.inner.acquire(request).await?));
         }
         self.pause(Step::AboutToSend).await;
-        let reply = self.inner.acquire(request).await;
-        self.pause(if matches!(reply, Ok(AcquireReply::Granted)) { Step::Granted } else { Step::Failed })
-            .await;
-        reply
+        let answer = self.inner.acquire(request).await;
+        let is_granted = answer.as_ref().is_ok_and(|answer| answer.reply == AcquireReply::Granted);
+        self.pause(if is_granted { Step::Granted } else { Step::Failed }).await;
+        Ok(self.aged(answer?))
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.inner.extend(request).await
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.inner.release(request).await
-    }
-
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.inner.server()
-    }
-
-    /// Makes the server's first process look old enough to vote, so that the tests need not wait for it. Like
-    /// the uptime, the process's ID comes from the caller's connection.
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        let uptime = self.inner.uptime()?;
-        let is_old = self.inner.server().is_some_and(|server| server.id.as_ref() == Some(&self.old_id));
-        Ok(if is_old { uptime + 2 * TTL } else { uptime })
     }
 }
 

@@ -49,7 +49,7 @@ async fn documented_permissions_allow_locking_but_no_other_commands_or_keys() {
     assert!(eventually(SOON, || everywhere(&servers, "locks:b", Some(&token))).await);
     lock.extend(2 * TTL).await.unwrap();
     let locks = Resources::from(["locks:a", "locks:c"]);
-    let seen = node(&servers[0]).inspect(Inspect::new(&locks, SOON)).await.unwrap();
+    let seen = node(&servers[0]).inspect(Inspect::new(&locks, SOON)).await.unwrap().reply;
     assert!(matches!(&seen[..], [KeyState::Held { .. }, KeyState::Free]), "{seen:?}");
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     assert!(eventually(SOON, || everywhere(&servers, "locks:b", None)).await);
@@ -78,10 +78,10 @@ async fn run_all_operations(server: &Server) -> [Result<(), (BackendErrorKind, S
     let released = node.release(Release::new(&locks, &token, SOON)).await;
     server.command::<()>(&["DEL", "locks:a"]);
     [
-        acquired.map(|reply| assert_eq!(reply, AcquireReply::Granted)),
-        extended.map(|reply| assert_eq!(reply, AcquireReply::Granted)),
+        acquired.map(|answer| assert_eq!(answer.reply, AcquireReply::Granted)),
+        extended.map(|answer| assert_eq!(answer.reply, AcquireReply::Granted)),
         inspected.map(drop),
-        released.map(|reply| assert_eq!(reply, ReleaseReply::Removed)),
+        released.map(|answer| assert_eq!(answer.reply, ReleaseReply::Removed)),
     ]
     .map(|reply| reply.map_err(|error| (error.kind(), error.message().to_owned())))
 }

@@ -11,7 +11,7 @@ use std::{
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, Error, KeyState, LockBackend, RedisBackend, Redlock, Resources,
     SmolRuntime, Token, TokioRuntime, UnlockOutcome,
-    node::{Acquire, AcquireReply, Extend, Inspect, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, Extend, Inspect, Release, ReleaseReply},
     redis::cluster::ClusterClientBuilder,
 };
 use redlock_tests::{
@@ -43,12 +43,12 @@ async fn acquire(
     timeout: Duration,
 ) -> Result<AcquireReply, BackendError> {
     let token: Token = TOKEN.parse().unwrap();
-    node.acquire(Acquire::new(&resources.into(), &token, TTL, timeout)).await
+    node.acquire(Acquire::new(&resources.into(), &token, TTL, timeout)).await.map(|answer| answer.reply)
 }
 
 async fn release(node: &RedisBackend, resource: &str) -> Result<ReleaseReply, BackendError> {
     let token: Token = TOKEN.parse().unwrap();
-    node.release(Release::new(&resource.into(), &token, SOON)).await
+    node.release(Release::new(&resource.into(), &token, SOON)).await.map(|answer| answer.reply)
 }
 
 /// Returns a key whose slot belongs to `cluster.servers[position]`.
@@ -91,7 +91,9 @@ async fn all_lock_operations_work_on_keys_in_any_slot() {
 /// Locks, extends, inspects and releases 20 pairs of keys. Each pair has its own hash tag, so that the pairs
 /// are spread over the primaries.
 async fn assert_operations_work_across_slots(cluster: &Cluster, node: &(impl LockBackend + Clone)) {
-    let redlock = manager_of(node.clone());
+    // A caller's connection hides its address, so its new Cluster does not count as local.
+    let builder = Redlock::builder(TokioRuntime::current()).node(node.clone()).trust_restarted_servers();
+    let redlock = builder.node_timeout(SOON).build().unwrap();
     for number in 0..20 {
         let names = [format!("{{account:{number}}}:balance"), format!("{{account:{number}}}:history")];
         let mut lock = redlock.lock(&names[..], TTL).await.unwrap();
@@ -103,7 +105,7 @@ async fn assert_operations_work_across_slots(cluster: &Cluster, node: &(impl Loc
         let seen = node.inspect(Inspect::new(&resources, SOON)).await.unwrap();
         let long =
             |state: &KeyState| matches!(state, KeyState::Held { remaining: Some(left), .. } if *left > TTL);
-        assert!(seen.iter().all(long), "{seen:?}");
+        assert!(seen.reply.iter().all(long), "{seen:?}");
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         assert!(names.iter().all(|name| cluster.get(name).is_none()), "{names:?}");
     }
@@ -290,7 +292,10 @@ pub(super) async fn recovers_from_a_hung_primary<B: LockBackend>(
     let is_granted = async |key: &str, timeout| {
         let resources = key.into();
         let request = node.acquire(Acquire::new(&resources, &token, TTL, timeout));
-        matches!(tokio::time::timeout(timeout, request).await, Ok(Ok(AcquireReply::Granted)))
+        matches!(
+            tokio::time::timeout(timeout, request).await,
+            Ok(Ok(Answer { reply: AcquireReply::Granted, .. }))
+        )
     };
     let wait_for_grant = async |key: &str| {
         while !is_granted(key, QUICK / 5).await {
@@ -474,7 +479,7 @@ async fn extending_a_missing_key_is_refused() {
     let cluster = Cluster::start(1, &[]);
     let node = open(&cluster);
     let token: Token = TOKEN.parse().unwrap();
-    let refused = node.extend(Extend::new(&"a".into(), &token, TTL, SOON)).await.unwrap();
+    let refused = node.extend(Extend::new(&"a".into(), &token, TTL, SOON)).await.unwrap().reply;
     assert_eq!(refused, AcquireReply::Refused);
 }
 

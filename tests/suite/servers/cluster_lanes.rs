@@ -53,7 +53,10 @@ async fn requests_that_share_a_name_stay_in_order() {
         tokio::join!(biased; acquire(), cancelled, node.release(Release::new(&second, &token, SOON)))
     }));
     for (acquired, (), released) in replies.await {
-        assert_eq!((acquired.unwrap(), released.unwrap()), (AcquireReply::Granted, ReleaseReply::Removed));
+        assert_eq!(
+            (acquired.unwrap().reply, released.unwrap().reply),
+            (AcquireReply::Granted, ReleaseReply::Removed)
+        );
     }
     assert_eq!(cluster.servers[0].command::<Vec<String>>(&["KEYS", "*second*"]), [""; 0]);
 }

@@ -86,9 +86,9 @@ async fn redis_rs_cluster_backend_conforms() {
     let (runtime, node, backend, second) = (TokioRuntime::current(), Masters(&cluster), open(), open());
     let suite = Suite::new(&backend, &runtime).node(&node).second(&second).slack(SLACK).timeout(TIMEOUT);
     let passed = suite.check().await.unwrap();
-    // The suite may skip only the checks that pause or kill a server, which `cluster.rs` covers, and the
-    // checks of watching keys and of restarts, which a Cluster node does not support.
-    let expected = ["stop", "down", "watch", "how long its server", "no server ID"];
+    // The suite may skip only the checks that pause, kill or restart a server, which other tests cover, and
+    // the checks of watching keys and of the server's ID, which a Cluster node does not support.
+    let expected = ["stop", "down", "watch", "can be restarted", "no server ID"];
     let known = |reason: &str| expected.iter().any(|part| reason.contains(part));
     assert!(passed.skipped().iter().all(|(_, reason)| known(reason)), "{passed}");
     for server in &cluster.servers {

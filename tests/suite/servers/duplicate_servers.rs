@@ -6,7 +6,9 @@
 
 use std::{future::IntoFuture, time::Duration};
 
-use redlock_redis_rs::{Error, LockBackend, NodeOutcome, Redlock, SmolRuntime, TokioRuntime, UnlockOutcome};
+use redlock_redis_rs::{
+    Error, LockBackend, NodeOutcome, Redlock, SmolRuntime, TokioRuntime, UnlockOutcome, node::Inspect,
+};
 use redlock_tests::{
     harness::adapter::Adapter,
     harness::proxy::Proxy,
@@ -173,5 +175,6 @@ async fn server_is_identified_once_per_connection() {
     assert_eq!(info_calls() - before, 1 + 5);
     let connection = server.connection_without_timeouts().await;
     let node = redlock_redis_rs::RedisBackend::new(connection);
-    assert_eq!(node.server(), None);
+    let answer = node.inspect(Inspect::new(&"a".into(), SOON)).await.unwrap();
+    assert_eq!(answer.server.unwrap().id, None, "a caller's connection can lead to several servers");
 }

@@ -9,7 +9,6 @@ use redlock_core::{BackendErrorKind, Error, NodeOutcome, Redlock, UnlockOutcome}
 use redlock_tests::{
     harness::adapter::Adapter::{self, Fred, RedisRs},
     harness::server::{ReservedPort, Server, eventually, everywhere},
-    harness::unconfirmed,
 };
 use rstest::rstest;
 
@@ -192,8 +191,8 @@ async fn release_skips_a_key_that_changed_type_and_removes_the_other_keys(
         if released_by_drop {
             drop(lock);
         } else {
-            let failed = unconfirmed(lock.unlock().await);
-            assert!(matches!(failed, Error::Rejected(_)) && mentions(&failed, "WRONGTYPE"), "{failed}");
+            let failed = lock.unlock().await.unwrap_err();
+            assert!(matches!(failed, Error::Lost(_)), "{failed}");
         }
         for name in ["a", "c"] {
             assert!(eventually(SOON, || everywhere(&servers, name, None)).await, "{name}");
@@ -208,7 +207,7 @@ async fn release_skips_a_key_that_changed_type_and_removes_the_other_keys(
 /// Covers a lock on a single resource, whose release uses a different request than a lock on several.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unlock_is_rejected_if_the_only_key_changed_type(#[values(RedisRs, Fred)] adapter: Adapter) {
+async fn unlock_reports_the_loss_if_the_only_key_changed_type(#[values(RedisRs, Fred)] adapter: Adapter) {
     let servers = Server::start_some(3);
     let redlock = adapter.manager(&servers).build().unwrap();
     // Lock and unlock once, so that the release under test is not the first on its connection. The first
@@ -220,9 +219,8 @@ async fn unlock_is_rejected_if_the_only_key_changed_type(#[values(RedisRs, Fred)
         assert!(eventually(SOON, || server.get("a").is_some()).await);
         make_list(server, "a");
     }
-    let failed = unconfirmed(lock.unlock().await);
-    assert!(matches!(failed, Error::Rejected(_)), "{failed}");
-    assert!(mentions(&failed, "WRONGTYPE") || mentions(&failed, "string type"), "{failed}");
+    let failed = lock.unlock().await.unwrap_err();
+    assert!(matches!(failed, Error::Lost(_)), "{failed}");
     assert!(servers.iter().all(|server| is_list(server, "a")));
 }
 

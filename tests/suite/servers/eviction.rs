@@ -8,11 +8,10 @@ use std::{
 use fred::prelude::{Builder, ClientLike as _, Config};
 use futures_util::future::join_all;
 use redlock_fred::FredBackend;
-use redlock_redis_rs::{Error, LockBackend, RedisBackend, Redlock, TokioRuntime, redis::Client};
+use redlock_redis_rs::{Error, LockBackend, RedisBackend, Redlock, TokioRuntime};
 use redlock_tests::harness::{
     adapter::Adapter,
     cluster::Cluster,
-    proxy::Proxy,
     server::{Server, eventually},
 };
 
@@ -97,7 +96,13 @@ async fn all_kinds(server: &Server, cluster: &Cluster) -> Vec<Redlock> {
         Arc::new(RedisBackend::open_cluster([member.url()]).unwrap()),
         Adapter::Fred.open(&format!("redis-cluster://{}", member.address())),
     ];
-    let manager = |node| Redlock::builder(TokioRuntime::current()).node(node).node_timeout(SOON).build();
+    let manager = |node| {
+        Redlock::builder(TokioRuntime::current())
+            .node(node)
+            .trust_restarted_servers()
+            .node_timeout(SOON)
+            .build()
+    };
     nodes.into_iter().map(|node| manager(node).unwrap()).collect()
 }
 
@@ -129,49 +134,4 @@ async fn first_attempt_after_a_pause_notices_eviction_on_a_server_a_cluster_or_a
             );
         }
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refused_probe_changes_nothing_on_a_cluster_or_a_callers_connection() {
-    let (server, cluster) = (Server::start_with(&EVICTS), Cluster::start_stable(1));
-    let managers = all_kinds(&server, &cluster).await;
-    for server in cluster.servers.iter().chain([&server]) {
-        server.command::<()>(&["ACL", "SETUSER", "default", "-info"]);
-    }
-    let connection_id = || server.command::<u64>(&["CLIENT", "ID"]);
-    let before = connection_id();
-    for redlock in &managers[2..] {
-        redlock.try_lock("x", TTL).await.unwrap().unlock().await.unwrap();
-    }
-    assert_eq!(connection_id(), before + 1, "no caller's connection may have been replaced");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn burst_on_a_cluster_or_a_callers_connection_sends_one_probe() {
-    let (server, cluster) = (Server::start(), Cluster::start_stable(1));
-    // Each reading of the statistics counts as a call too.
-    let info_calls = || server.calls("info") + cluster.servers[0].calls("info");
-    for (kind, redlock) in all_kinds(&server, &cluster).await.iter().enumerate().skip(2) {
-        let before = info_calls();
-        let calls = (0..200).map(|call| redlock.try_lock(format!("{kind} {call}"), TTL).into_future());
-        assert!(join_all(calls).await.iter().all(Result::is_ok));
-        let sent = info_calls() - before;
-        assert!((3..10).contains(&sent), "{kind}: {sent}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answer_that_is_too_late_for_its_call_serves_the_next_call() {
-    let server = Server::start_with(&EVICTS);
-    let proxy = Proxy::to(&server);
-    let connection = Client::open(proxy.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
-    let node = RedisBackend::new(connection);
-    let builder = Redlock::builder(TokioRuntime::current()).node(node.clone());
-    let redlock = builder.node_timeout(Duration::from_millis(500)).build().unwrap();
-    // The request fits into the timeout, but the request and the probe together do not.
-    proxy.delay_replies(Duration::from_millis(300));
-    drop(redlock.lock("first", TTL).retry_count(20).await);
-    assert!(eventually(SOON, || node.server().is_some()).await);
-    let error = redlock.lock("second", TTL).retry_count(20).await.unwrap_err();
-    assert!(matches!(error, Error::Rejected(_)), "{error}");
 }

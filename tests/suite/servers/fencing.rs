@@ -12,7 +12,7 @@ use std::{
 
 use redlock_core::{
     BackendError, BackendErrorKind, LockBackend, Resources, Token,
-    node::{Acquire, AcquireFenced, AcquireReply, Extend, FencedReply, Raise, Release, ReleaseReply},
+    node::{Acquire, AcquireFenced, AcquireReply, Answer, Extend, FencedReply, Raise, Release, ReleaseReply},
 };
 use redlock_fred::FredBackend;
 use redlock_protocol::SideKey;
@@ -65,13 +65,13 @@ impl Client {
     }
 
     async fn release(&self, names: impl Into<Resources>) -> ReleaseReply {
-        self.node.release(Release::new(&names.into(), &self.token, SOON)).await.unwrap()
+        self.node.release(Release::new(&names.into(), &self.token, SOON)).await.unwrap().reply
     }
 }
 
 /// Returns the counter in a reply, or 0 if the node refused the request.
-fn counter(reply: FencedReply) -> u64 {
-    match reply {
+fn counter(answer: Answer<FencedReply>) -> u64 {
+    match answer.reply {
         FencedReply::Granted { counter } => counter.get(),
         _ => 0,
     }
@@ -185,7 +185,7 @@ async fn counter_shares_the_cluster_slot_of_its_resource() {
         for name in ODD_NAMES {
             assert_rejected(a.acquire(name, 0).await, "CROSSSLOT");
             let plain = name.into();
-            let acquired = a.node.acquire(Acquire::new(&plain, &a.token, TTL, SOON)).await.unwrap();
+            let acquired = a.node.acquire(Acquire::new(&plain, &a.token, TTL, SOON)).await.unwrap().reply;
             assert_eq!(
                 acquired,
                 AcquireReply::Granted,
@@ -385,8 +385,11 @@ async fn deleted_counter_starts_over_unless_the_lock_holder_recreates_it() {
 async fn fenced_requests_recover_after_script_flush() {
     let server = Server::start();
     let a = Client::of(&server, 'a');
-    assert_eq!(a.acquire("x", 5).await.unwrap(), 5);
-    assert!(a.node.server().is_some(), "the first grant should identify the server");
+    let names = "x".into();
+    let acquire = AcquireFenced::new(Acquire::new(&names, &a.token, TTL, SOON), 5, Some(DAY));
+    let answer = a.node.acquire_fenced(acquire).await.unwrap();
+    assert!(answer.server.is_some(), "the first grant should identify the server");
+    assert_eq!(counter(answer), 5);
     server.command::<()>(&["SCRIPT", "FLUSH"]);
     assert_eq!(a.raise("x", 6).await.unwrap(), 6);
     server.command::<()>(&["SCRIPT", "FLUSH"]);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redlock_core::{
     Error, LockBackend as _, Redlock, Resources, TokioRuntime,
-    node::{Acquire, AcquireReply, Release},
+    node::{Acquire, AcquireReply, Answer, Release},
 };
 use redlock_fred::{
     FredBackend,
@@ -56,7 +56,7 @@ async fn discarded_reply_of_the_application_does_not_grant_a_held_lock(
     let reads = join_all((0..discarded).map(|_| client.mget::<(), _>(vec!["kind", "a", "b"])));
     let (_, replies) = tokio::join!(biased; reads, join_all(requests));
 
-    assert!(!matches!(replies[1], Ok(AcquireReply::Granted)), "two holders");
+    assert!(!matches!(replies[1], Ok(Answer { reply: AcquireReply::Granted, .. })), "two holders");
     if has_scripts {
         let error = replies[1].as_ref().unwrap_err();
         assert!(error.message().contains("another command"), "{error}");
@@ -81,7 +81,7 @@ async fn grant_is_confirmed_although_its_release_follows_at_once() {
             node.acquire(Acquire::new(&name, &token, TTL, s(10))),
             node.release(Release::new(&name, &token, s(10))),
         );
-        assert_eq!(acquired.unwrap(), AcquireReply::Granted);
+        assert_eq!(acquired.unwrap().reply, AcquireReply::Granted);
     }
     assert_eq!(server.get("x"), None);
 }

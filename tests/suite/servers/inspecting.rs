@@ -26,7 +26,7 @@ async fn node_reports_the_holder_and_remaining_ttl_of_each_key() {
         node.acquire(Acquire::new(&"held".into(), &token, TTL, TIMEOUT)).await.unwrap();
         let asked = Resources::from(["free", "held"]);
         let states = node.inspect(Inspect::new(&asked, TIMEOUT)).await.unwrap();
-        let [KeyState::Free, KeyState::Held { holder, remaining: Some(left), .. }] = &states[..] else {
+        let [KeyState::Free, KeyState::Held { holder, remaining: Some(left), .. }] = &states.reply[..] else {
             panic!("{node:?}: {states:?}");
         };
         assert_eq!(holder, "00112233", "{node:?}");
@@ -40,7 +40,7 @@ async fn inspecting_shows_strings_written_by_other_programs_and_rejects_other_ke
     let node = RedisBackend::open(server.url()).unwrap();
     server.command::<()>(&["SET", "eternal", "\u{e9}t\u{e9} of another client"]);
     let states = node.inspect(Inspect::new(&"eternal".into(), TIMEOUT)).await.unwrap();
-    assert_eq!(states, [KeyState::held("\u{e9}t\u{e9} of ".as_bytes(), None)]);
+    assert_eq!(states.reply, [KeyState::held("\u{e9}t\u{e9} of ".as_bytes(), None)]);
 
     server.command::<()>(&["RPUSH", "list", "element"]);
     let error = node.inspect(Inspect::new(&"list".into(), TIMEOUT)).await.unwrap_err();

@@ -3,7 +3,7 @@
 
 use std::{fs, future::pending, sync::Arc, time::Duration};
 
-use redlock_core::{Error, LockBackend, Redlock, TokioRuntime};
+use redlock_core::{Error, LockBackend, Redlock, TokioRuntime, node::Extend};
 use redlock_fred::FredBackend;
 use redlock_redis_rs::{RedisBackend, redis::sentinel::SentinelNodeConnectionInfo};
 use redlock_tests::harness::{
@@ -68,7 +68,9 @@ async fn new_local_server_without_an_id_votes_at_once() {
         _ => Reply::usual(command),
     });
     let node = Adapter::RedisRs.open(&server.url());
-    assert!(manager_of(node.clone()).try_lock("x", TTL).await.is_ok() && node.uptime().unwrap() < TTL);
+    let lock = manager_of(node.clone()).try_lock("x", TTL).await.unwrap();
+    let answer = node.extend(Extend::new(lock.resources(), lock.token(), TTL, TTL)).await.unwrap();
+    assert!(answer.uptime.at_least().is_some_and(|uptime| uptime < TTL), "{answer:?}");
 }
 
 #[tokio::test]

@@ -49,7 +49,7 @@ async fn acquire(node: &dyn LockBackend, names: impl Into<Resources>, digit: cha
 async fn read_notes(node: &dyn LockBackend, names: impl Into<Resources>) -> Vec<Option<String>> {
     let states = node.inspect(Inspect::new(&names.into(), SOON).with_notes()).await.unwrap();
     let note = |state| if let KeyState::Held { note, .. } = state { note } else { None };
-    states.into_iter().map(note).collect()
+    states.reply.into_iter().map(note).collect()
 }
 
 /// Also checks that a `Contended` error includes the holder's note if the failing client uses notes too.
@@ -223,14 +223,18 @@ async fn locks_work_without_permission_for_note_keys() {
         let node = Adapter::RedisRs.open(&url(&servers[0]));
         let resources = "locks:a".into();
         let inspect = Inspect::new(&resources, SOON);
-        assert!(matches!(&node.inspect(inspect).await.unwrap()[..], [KeyState::Held { .. }]));
+        assert!(matches!(&node.inspect(inspect).await.unwrap().reply[..], [KeyState::Held { .. }]));
         if shown {
             assert!(eventually(SOON, || servers[0].get("{locks:a}:note").is_some()).await);
             assert_eq!(read_notes(&node, "locks:a").await, [Some("who".to_owned())]);
         } else {
             // On Redis 6.2, a script cannot check its user's permissions. The script therefore tries to read
             // the note, and the server rejects the whole request.
-            let seen = node.inspect(inspect.with_notes()).await.map_err(|error| error.kind());
+            let seen = node
+                .inspect(inspect.with_notes())
+                .await
+                .map(|answer| answer.reply)
+                .map_err(|error| error.kind());
             let can_check_acl = servers[0].scripts_can_check_acl();
             assert!(
                 if can_check_acl { seen.is_ok() } else { seen == Err(BackendErrorKind::Rejected) },

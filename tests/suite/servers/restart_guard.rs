@@ -9,7 +9,7 @@ use std::{
 };
 
 use futures_util::future::{FutureExt as _, join_all};
-use redlock_redis_rs::{BackendErrorKind, Error, LockBackend, RedisBackend, Redlock};
+use redlock_redis_rs::{Error, Redlock};
 use redlock_tests::{
     harness::adapter::Adapter,
     harness::fake::{self, Fake},
@@ -165,8 +165,8 @@ async fn server_with_unknown_uptime_votes_only_if_explicitly_allowed() {
         let builder = || adapter.manager_of(urls()).max_ttl(MAX_TTL).node_timeout(SOON);
         let error = builder().build().unwrap().lock("a", MAX_TTL).await.unwrap_err();
         assert!(matches!(error, Error::Rejected(_)), "{error}");
-        let text = "add +info to its ACL rules, or accept that risk with `unknown_uptime_votes()`";
-        assert!(error.to_string().contains(text), "{error}");
+        let text = "or accept that risk with `unknown_uptime_votes()`";
+        assert!(["add +info", text].iter().all(|part| error.to_string().contains(part)), "{error}");
         assert!(
             eventually(SOON, || everywhere(&servers, "a", None)).await,
             "the failed call left keys behind"
@@ -233,19 +233,8 @@ async fn server_cannot_vote_after_an_unexpected_reply_to_its_uptime_query() {
         let error = redlock.try_lock("a", MAX_TTL).await.unwrap_err();
         // The unexpected reply can make the client close the connection before the reply to the lock request
         // arrives, so either error is possible.
-        let expected = ["uptime is not known yet", "reply discarded"];
+        let expected = ["has not reported its uptime yet", "reply discarded"];
         let error = error.to_string();
         assert!(expected.iter().any(|text| error.contains(text)), "{adapter:?}: {error}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uptime_is_unknown_on_a_caller_managed_connection() {
-    let server = Server::start();
-    let connection = server.connection_without_timeouts().await;
-    let error = RedisBackend::new(connection).uptime().unwrap_err();
-    assert_eq!(error.kind(), BackendErrorKind::Rejected);
-    assert!(error.message().contains("open the node by its URL"), "{error}");
-    // For a node opened by URL the error is only transient, because its first request will probe the server.
-    assert_eq!(Adapter::Fred.open(&server.url()).uptime().unwrap_err().kind(), BackendErrorKind::Transient);
 }

@@ -52,7 +52,7 @@ fn manager_of(node: RedisBackend) -> Redlock {
 
 async fn acquire(node: &RedisBackend, key: &str, timeout: Duration) -> Result<AcquireReply, BackendError> {
     let token: Token = TOKEN.parse().unwrap();
-    node.acquire(Acquire::new(&key.into(), &token, TTL, timeout)).await
+    node.acquire(Acquire::new(&key.into(), &token, TTL, timeout)).await.map(|answer| answer.reply)
 }
 
 /// Retries until a lock is acquired and released on the new master. Panics if that takes longer than `bound`.

@@ -27,8 +27,8 @@ async fn info(adapter: Adapter, server: &Server) -> Arc<ServerInfo> {
     let node = adapter.open(&server.url());
     let token: Token = "00112233445566778899aabbccddeeff".parse().unwrap();
     let granted = node.acquire(Acquire::new(&"a".into(), &token, TTL, SOON)).await.unwrap();
-    assert_eq!(granted, AcquireReply::Granted);
-    let info = node.server().expect("the first request probes the server");
+    assert_eq!(granted.reply, AcquireReply::Granted);
+    let info = granted.server.expect("the first request probes the server");
     node.release(Release::new(&"a".into(), &token, SOON)).await.unwrap();
     info
 }

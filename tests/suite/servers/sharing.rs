@@ -263,7 +263,7 @@ async fn longer_marker_replaces_a_shorter_marker() {
 async fn old_format_marker_blocks_new_readers_and_is_not_replaced() {
     let server = Server::start();
     let (node, names) = (Adapter::RedisRs.open(&server.url()), Resources::from("index"));
-    let join = async |digit| node.acquire(read(&names, &token(digit))).await.unwrap();
+    let join = async |digit| node.acquire(read(&names, &token(digit))).await.unwrap().reply;
     assert_eq!(join('a').await, AcquireReply::Granted);
     let old_writer = token('b');
     server.command::<()>(&["SET", "{index}:read-waits", old_writer.as_str(), "EX", "60"]);
@@ -320,7 +320,7 @@ async fn reader_that_is_rejected_for_one_name_holds_none_of_its_names() {
     let server = Server::start();
     let (node, pages) = (Adapter::RedisRs.open(&server.url()), Resources::from("pages"));
     server.command::<()>(&["SET", "{pages}:read-locks", "precious"]);
-    assert_eq!(node.acquire(read(&pages, &token('a'))).await.unwrap(), AcquireReply::Granted);
+    assert_eq!(node.acquire(read(&pages, &token('a'))).await.unwrap().reply, AcquireReply::Granted);
     for (names, again) in
         [(["index", "pages"], false), (["pages", "index"], false), (["index", "pages"], true)]
     {
@@ -340,7 +340,7 @@ async fn only_a_reader_can_change_a_shared_lock_after_the_clock_has_jumped_back(
         let server = Server::start();
         let (node, names) = (adapter.open(&server.url()), Resources::from("index"));
         for reader in readers.chars().map(token) {
-            assert_eq!(node.acquire(read(&names, &reader)).await.unwrap(), AcquireReply::Granted);
+            assert_eq!(node.acquire(read(&names, &reader)).await.unwrap().reply, AcquireReply::Granted);
         }
         server.command::<()>(&["PEXPIRE", "index", "3600000"]);
         let reader_set = ["ZRANGE", "{index}:read-locks", "0", "-1", "WITHSCORES"];
@@ -352,12 +352,16 @@ async fn only_a_reader_can_change_a_shared_lock_after_the_clock_has_jumped_back(
         let mut shorten = Shorten::new(&names, &stranger, SOON, SOON);
         let mut replace = Replace::new(&names, &stranger, &successor, TTL, SOON);
         (extend.shared, shorten.shared, replace.shared) = (true, true, true);
-        let replies = [node.extend(extend).await, node.shorten(shorten).await, node.replace(replace).await];
-        assert_eq!(replies.map(Result::unwrap), [AcquireReply::Refused; 3], "{adapter:?}, {readers}");
+        let replies = [
+            node.extend(extend).await.unwrap().reply,
+            node.shorten(shorten).await.unwrap(),
+            node.replace(replace).await.unwrap().reply,
+        ];
+        assert_eq!(replies, [AcquireReply::Refused; 3], "{adapter:?}, {readers}");
         assert_eq!(stored(), before, "{adapter:?}, {readers}");
 
         extend.token = &reader;
-        assert_eq!(node.extend(extend).await.unwrap(), AcquireReply::Granted, "{adapter:?}, {readers}");
+        assert_eq!(node.extend(extend).await.unwrap().reply, AcquireReply::Granted, "{adapter:?}, {readers}");
     }
 }
 

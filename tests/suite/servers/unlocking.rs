@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use redlock_core::{Error, UnlockOutcome};
+use redlock_core::{Error, Redlock, TokioRuntime, UnlockOutcome};
 use redlock_tests::harness::{
     adapter::Adapter,
+    proxy::{AfterDrop, Proxy},
     server::{Server, eventually, everywhere},
     unconfirmed,
 };
@@ -74,5 +75,65 @@ async fn error_of_a_full_server_names_a_remedy(#[values(Adapter::RedisRs, Adapte
     for request in [request.clone(), request.clone(), request.fenced()] {
         let error = request.await.unwrap_err().to_string();
         assert!(error.contains("OOM") && error.contains("delete data or raise maxmemory"), "{error}");
+    }
+}
+
+/// Returns a manager for each adapter that opens the server itself, and one over a caller's connection.
+async fn all_kinds(url: &str) -> Vec<Redlock> {
+    let mut nodes = Vec::new();
+    for adapter in [Adapter::RedisRs, Adapter::Fred] {
+        nodes.extend([adapter.open(url), adapter.over_callers_connection(url).await]);
+    }
+    let builder = |node| Redlock::builder(TokioRuntime::current()).node(node).trust_restarted_servers();
+    nodes.into_iter().map(|node| builder(node).node_timeout(SOON).build().unwrap()).collect()
+}
+
+/// On one thread, the connection's task has seen the connection close once a later reply has arrived.
+#[tokio::test]
+async fn unlock_reports_the_loss_if_its_idle_connection_had_closed() {
+    let server = Server::start();
+    for kind in 0..4 {
+        let lock = all_kinds(&server.url()).await[kind].lock("x", TTL).await.unwrap();
+        server.command::<()>(&["CLIENT", "KILL", "TYPE", "normal"]);
+        server.command::<()>(&["DEL", "x"]);
+        let second = Adapter::RedisRs.manager([&server]).node_timeout(SOON).build().unwrap();
+        let other = second.lock("x", TTL).await.unwrap();
+        // A caller's fred client fails requests until it has reconnected.
+        assert!(kind < 3 || eventually(SOON, || server.info("clients", "connected_clients") >= 3.0).await);
+        other.unlock().await.unwrap();
+        let unlocked = lock.unlock().await;
+        assert!(matches!(unlocked, Err(Error::Lost(_))), "{kind}: {unlocked:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn release_whose_reply_is_cut_off_stays_unconfirmed() {
+    let server = Server::start();
+    let proxy = Proxy::to(&server);
+    for kind in 0..4 {
+        let lock = all_kinds(&proxy.url()).await[kind].lock("x", TTL).await.unwrap();
+        proxy.drop_replies("'DEL'", 1, AfterDrop::Cut);
+        let unlocked = lock.unlock().await;
+        assert!(matches!(unlocked, Ok(UnlockOutcome::Unconfirmed { .. })), "{kind}: {unlocked:?}");
+        assert_eq!(server.get("x"), None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unlock_reports_the_loss_if_a_key_of_another_type_has_replaced_the_lock() {
+    let server = Server::start();
+    for redlock in all_kinds(&server.url()).await {
+        let lock = redlock.lock("x", TTL);
+        let several = redlock.lock(["x", "y"], TTL);
+        for request in
+            [lock.clone(), lock.clone().fenced(), lock.clone().shared(), lock.min_hold(TTL), several]
+        {
+            let lock = request.await.unwrap();
+            server.command::<()>(&["DEL", "x"]);
+            server.command::<()>(&["RPUSH", "x", "item"]);
+            let unlocked = lock.unlock().await;
+            assert!(matches!(unlocked, Err(Error::Lost(_))), "{unlocked:?}");
+            assert_eq!((server.command::<u32>(&["DEL", "x"]), server.get("y")), (1, None));
+        }
     }
 }

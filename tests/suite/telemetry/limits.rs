@@ -14,7 +14,7 @@ use std::{
 
 use redlock_core::{
     BackendError, Error, Lease, LockBackend, MemoryBackend, Redlock, Runtime, async_trait,
-    node::{Acquire, AcquireReply, Extend, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, Extend, Release, ReleaseReply},
 };
 use redlock_tests::{
     harness::sim_runtime::poll_once,
@@ -137,15 +137,15 @@ impl Echoing {
 
 #[async_trait]
 impl LockBackend for Echoing {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.echo_token(request.token.as_str(), self.node.acquire(request).await)
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.echo_token(request.token.as_str(), self.node.extend(request).await)
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.echo_token(request.token.as_str(), self.node.release(request).await)
     }
 }

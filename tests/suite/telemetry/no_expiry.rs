@@ -3,7 +3,7 @@
 
 use redlock_core::{
     BackendError, Error, KeyState, LockBackend, async_trait,
-    node::{Acquire, AcquireReply, Extend, HolderPrefix, Inspect, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, Extend, HolderPrefix, Inspect, Release, ReleaseReply},
 };
 use redlock_tests::harness::{Harness, s};
 
@@ -15,20 +15,20 @@ struct Occupied;
 
 #[async_trait]
 impl LockBackend for Occupied {
-    async fn acquire(&self, _: Acquire<'_>) -> Result<AcquireReply, BackendError> {
-        Ok(AcquireReply::HeldBy(HolderPrefix::of(b"1")))
+    async fn acquire(&self, _: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
+        Ok(AcquireReply::HeldBy(HolderPrefix::of(b"1")).into())
     }
 
-    async fn extend(&self, _: Extend<'_>) -> Result<AcquireReply, BackendError> {
-        Ok(AcquireReply::Refused)
+    async fn extend(&self, _: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
+        Ok(AcquireReply::Refused.into())
     }
 
-    async fn release(&self, _: Release<'_>) -> Result<ReleaseReply, BackendError> {
-        Ok(ReleaseReply::NotHeld)
+    async fn release(&self, _: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
+        Ok(ReleaseReply::NotHeld.into())
     }
 
-    async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
-        Ok(request.resources.iter().map(|_| KeyState::held(b"1", None)).collect())
+    async fn inspect(&self, request: Inspect<'_>) -> Result<Answer<Vec<KeyState>>, BackendError> {
+        Ok(request.resources.iter().map(|_| KeyState::held(b"1", None)).collect::<Vec<_>>().into())
     }
 }
 

@@ -3,6 +3,8 @@
 //! A note is a short text that a holder stores next to its key to describe itself. The client writes notes
 //! with `annotate`, and reads them back with `inspect`.
 
+use futures_util::TryFutureExt as _;
+
 use super::{Exchange, Holder};
 use crate::{
     backend::{
@@ -33,7 +35,7 @@ impl<'k> Holder<'k> {
             || "sends annotate (remove the note) for".to_owned(),
             |note| format!("sends annotate (note {note:?}) for"),
         );
-        self.send(&verb, &resources, self.backend.annotate(request)).await
+        self.send(&verb, &resources, self.backend.annotate(request).ok_into()).await
     }
 
     /// Sends an `inspect` request that also returns the keys' notes.

@@ -4,10 +4,7 @@
 
 use std::{
     future::pending,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicU64, Ordering::SeqCst},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
 use tokio::{
@@ -29,8 +26,6 @@ type Values<T> = Mutex<Vec<Entry<T>>>;
 struct Entry<T> {
     runtime: Id,
     is_multi_thread: bool,
-    /// Whether a caller outside tokio has borrowed the value.
-    was_lent: bool,
     value: Arc<T>,
     /// The task that removes this entry when the runtime shuts down, or `None` until that task has been
     /// spawned. Dropping the entry aborts the task.
@@ -53,10 +48,7 @@ impl<T: Send + Sync + 'static> RuntimeValues<T> {
             if !may_borrow() {
                 return None;
             }
-            let mut values = lock(&self.values);
-            let lender = values.iter_mut().find(|entry| entry.is_multi_thread)?;
-            lender.was_lent = true;
-            return Some(lender.value.clone());
+            return Some(lock(&self.values).iter().find(|entry| entry.is_multi_thread)?.value.clone());
         };
         let id = current.id();
         let value = {
@@ -66,13 +58,7 @@ impl<T: Send + Sync + 'static> RuntimeValues<T> {
             }
             let value = Arc::new(make());
             let is_multi_thread = is_multi_thread(&current);
-            values.push(Entry {
-                runtime: id,
-                is_multi_thread,
-                was_lent: false,
-                value: value.clone(),
-                cleanup_task: None,
-            });
+            values.push(Entry { runtime: id, is_multi_thread, value: value.clone(), cleanup_task: None });
             value
         };
         let guard = RemoveOnDrop { values: Arc::downgrade(&self.values), id };
@@ -111,42 +97,13 @@ impl<T> Drop for RemoveOnDrop<T> {
                 let mut values = lock(&values);
                 let position = values.iter().position(|entry| entry.runtime == self.id);
                 // Keep the order, so that callers outside tokio continue to borrow the same value.
-                let removed = position.map(|position| values.remove(position));
-                if removed.as_ref().is_some_and(|entry| entry.was_lent) {
-                    ENDED_LENDERS.fetch_add(1, SeqCst);
-                }
-                removed
+                position.map(|position| values.remove(position))
             };
             // Drop the value after unlocking the mutex, because its destructor can run arbitrary code.
             drop(removed);
         }
     }
 }
-
-/// Identifies which value of a `PerRuntime` a caller gets.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RuntimeId {
-    /// The caller is on this tokio runtime.
-    Tokio(Id),
-    /// The caller is outside tokio, and may borrow the value of a multi-thread runtime. The number changes
-    /// whenever a borrowed value is removed, because the caller may then borrow another value.
-    Outside(u64),
-}
-
-impl RuntimeId {
-    pub(crate) fn current() -> Self {
-        Handle::try_current()
-            .map_or_else(|_| Self::Outside(ENDED_LENDERS.load(SeqCst)), |runtime| Self::Tokio(runtime.id()))
-    }
-
-    /// Returns whether this ID, which was current earlier in the same poll, is still current.
-    pub(crate) fn is_unchanged(self) -> bool {
-        matches!(self, Self::Tokio(_)) || self == Self::current()
-    }
-}
-
-/// How many borrowed values have been removed in this process.
-static ENDED_LENDERS: AtomicU64 = AtomicU64::new(0);
 
 fn lock<T>(values: &Values<T>) -> MutexGuard<'_, Vec<Entry<T>>> {
     values.lock().unwrap_or_else(PoisonError::into_inner)

@@ -2,22 +2,17 @@
 //! network. Most methods send a request and wait for the reply or a timeout. The methods that cannot affect
 //! mutual exclusion call the node directly instead, and only simulate the latency or a few faults.
 
-use std::{
-    fmt,
-    future::pending,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, future::pending, time::Duration};
 
 use redlock_core::{
     BackendError, BackendErrorKind, KeyState, LockBackend, Resources, Runtime as _, Token, async_trait,
     node::{
-        Acquire, AcquireFenced, AcquireReply, Annotate, Extend, FencedReply, HoldBack, Inspect, Raise,
-        Release, ReleaseReply, Replace, ServerInfo, Shorten, Watch,
+        Acquire, AcquireFenced, AcquireReply, Annotate, Answer, Extend, FencedReply, HoldBack, Inspect,
+        Raise, Release, ReleaseReply, Replace, Shorten, Watch,
     },
 };
 
-use super::{Network, Reply, Request, Verb};
+use super::{Network, Outcome, Reply, Request, Verb};
 use crate::{harness::sim_runtime::SimRuntime, stress::simulation::faults::Fault};
 
 /// The backend through which one client talks to one node.
@@ -27,28 +22,6 @@ pub(in crate::stress::simulation) struct Wire {
     pub(super) client: usize,
     pub(super) node: usize,
     pub(super) name: String,
-    /// The process that sent the latest reply. As on a real connection, only a reply reveals a restart.
-    pub(super) replied: Mutex<Option<ServerProcess>>,
-}
-
-/// The identity and age of a node's server process, as one request found them.
-pub(super) struct ServerProcess {
-    info: Option<Arc<ServerInfo>>,
-    uptime: Result<Duration, BackendError>,
-    found_at: Duration,
-}
-
-impl ServerProcess {
-    /// Describes the process that is running on `node` now.
-    pub(super) fn current(network: &Network, node: usize) -> Self {
-        let backend = &network.0.nodes[node];
-        Self { info: backend.server(), uptime: backend.uptime(), found_at: network.0.runtime.elapsed() }
-    }
-
-    /// Returns when the process started, which is zero for a node's first process.
-    pub(super) fn started_at(&self) -> Duration {
-        self.uptime.as_ref().map_or(Duration::ZERO, |uptime| self.found_at.saturating_sub(*uptime))
-    }
 }
 
 impl Wire {
@@ -60,7 +33,7 @@ impl Wire {
         token: &Token,
         shared: bool,
         timeout: Duration,
-    ) -> Result<Reply, BackendError> {
+    ) -> Outcome {
         let request = Request {
             client: self.client,
             node: self.node,
@@ -74,31 +47,28 @@ impl Wire {
         tokio::select! {
             biased;
             answer = answered => {
-                let Ok((answer, server)) = answer else {
-                    let reset = BackendError::new(BackendErrorKind::Indeterminate, "connection reset");
-                    return Err(reset.disconnected());
-                };
-                answer.inspect(|_| *self.replied() = Some(server))
+                let reset = || BackendError::new(BackendErrorKind::Indeterminate, "connection reset");
+                answer.unwrap_or_else(|_| Err(reset().disconnected()))
             }
             () = self.process.sleep(timeout) => Err(BackendError::timed_out(timeout)),
         }
-    }
-
-    fn replied(&self) -> MutexGuard<'_, Option<ServerProcess>> {
-        self.replied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[async_trait]
 impl LockBackend for Wire {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         let verb = Verb::Acquire(request.ttl);
-        self.call(verb, request.resources, request.token, request.shared, request.timeout).await?.acquired()
+        self.call(verb, request.resources, request.token, request.shared, request.timeout)
+            .await?
+            .try_map(Reply::acquired)
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         let verb = Verb::Extend(request.ttl);
-        self.call(verb, request.resources, request.token, request.shared, request.timeout).await?.acquired()
+        self.call(verb, request.resources, request.token, request.shared, request.timeout)
+            .await?
+            .try_map(Reply::acquired)
     }
 
     fn can_shorten(&self) -> bool {
@@ -107,34 +77,43 @@ impl LockBackend for Wire {
 
     async fn shorten(&self, request: Shorten<'_>) -> Result<AcquireReply, BackendError> {
         let verb = Verb::Shorten(request.ttl);
-        self.call(verb, request.resources, request.token, request.shared, request.timeout).await?.acquired()
+        self.call(verb, request.resources, request.token, request.shared, request.timeout)
+            .await?
+            .reply
+            .acquired()
     }
 
     fn can_fence(&self) -> bool {
         true
     }
 
-    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<FencedReply, BackendError> {
+    async fn acquire_fenced(&self, request: AcquireFenced<'_>) -> Result<Answer<FencedReply>, BackendError> {
         let AcquireFenced { ttl, proposal, counter_ttl, .. } = request;
         let verb = Verb::AcquireFenced { ttl, proposal, counter_ttl };
-        self.call(verb, request.resources, request.token, false, request.timeout).await?.fenced()
+        self.call(verb, request.resources, request.token, false, request.timeout)
+            .await?
+            .try_map(Reply::fenced)
     }
 
-    async fn raise(&self, request: Raise<'_>) -> Result<FencedReply, BackendError> {
+    async fn raise(&self, request: Raise<'_>) -> Result<Answer<FencedReply>, BackendError> {
         let Raise { fence, ttl, counter_ttl, .. } = request;
         let verb = Verb::Raise { fence, ttl, counter_ttl };
-        self.call(verb, request.resources, request.token, false, request.timeout).await?.fenced()
+        self.call(verb, request.resources, request.token, false, request.timeout)
+            .await?
+            .try_map(Reply::fenced)
     }
 
-    async fn replace(&self, request: Replace<'_>) -> Result<AcquireReply, BackendError> {
+    async fn replace(&self, request: Replace<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         let verb = Verb::Replace(request.old.clone(), request.ttl);
-        self.call(verb, request.resources, request.new, request.shared, request.timeout).await?.acquired()
+        self.call(verb, request.resources, request.new, request.shared, request.timeout)
+            .await?
+            .try_map(Reply::acquired)
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         self.call(Verb::Release, request.resources, request.token, request.shared, request.timeout)
             .await?
-            .released()
+            .try_map(Reply::released)
     }
 
     fn can_share(&self) -> bool {
@@ -154,15 +133,14 @@ impl LockBackend for Wire {
 
     async fn annotate(&self, request: Annotate<'_>) -> Result<(), BackendError> {
         let verb = Verb::Annotate(request.note.map(str::to_owned));
-        self.call(verb, request.resources, request.token, false, request.timeout).await?.annotated()
+        self.call(verb, request.resources, request.token, false, request.timeout).await?.reply.annotated()
     }
 
     /// Adds latency but no faults, because mutual exclusion does not depend on inspecting keys.
-    async fn inspect(&self, request: Inspect<'_>) -> Result<Vec<KeyState>, BackendError> {
+    async fn inspect(&self, request: Inspect<'_>) -> Result<Answer<Vec<KeyState>>, BackendError> {
         let latency = self.network.state().latency(self.client, self.node);
         self.process.sleep(latency).await;
-        let server = ServerProcess::current(&self.network, self.node);
-        self.network.0.nodes[self.node].inspect(request).await.inspect(|_| *self.replied() = Some(server))
+        self.network.0.nodes[self.node].inspect(request).await
     }
 
     /// Waits for a release notification, which arrives on a separate connection. Faults can lose or delay the
@@ -188,17 +166,6 @@ impl LockBackend for Wire {
 
     fn name(&self) -> Option<&str> {
         Some(&self.name)
-    }
-
-    fn server(&self) -> Option<Arc<ServerInfo>> {
-        self.replied().as_ref()?.info.clone()
-    }
-
-    fn uptime(&self) -> Result<Duration, BackendError> {
-        let Some(ServerProcess { uptime, found_at, .. }) = &*self.replied() else {
-            return Err(BackendError::new(BackendErrorKind::Transient, "the server has not replied yet"));
-        };
-        Ok(uptime.clone()?.saturating_add(self.network.0.runtime.elapsed() - *found_at))
     }
 }
 

@@ -10,8 +10,8 @@ use futures_util::future::BoxFuture;
 use redlock_core::{
     BackendError, LockBackend, MemoryBackend, Resources, Runtime as _,
     node::{
-        Acquire, AcquireFenced, AcquireReply, Extend, FencedReply, Raise, Release, ReleaseReply, Replace,
-        Shorten,
+        Acquire, AcquireFenced, AcquireReply, Answer, Extend, FencedReply, Raise, Release, ReleaseReply,
+        Replace, Shorten,
     },
 };
 use redlock_tests::harness::{Harness, sim_runtime::SimRuntime};
@@ -96,12 +96,12 @@ macro_rules! queued_methods {
 
 impl LockBackend for FixedRate {
     queued_methods! {
-        acquire: Acquire => AcquireReply,
-        acquire_fenced: AcquireFenced => FencedReply,
-        extend: Extend => AcquireReply,
-        raise: Raise => FencedReply,
-        release: Release => ReleaseReply,
-        replace: Replace => AcquireReply,
+        acquire: Acquire => Answer<AcquireReply>,
+        acquire_fenced: AcquireFenced => Answer<FencedReply>,
+        extend: Extend => Answer<AcquireReply>,
+        raise: Raise => Answer<FencedReply>,
+        release: Release => Answer<ReleaseReply>,
+        replace: Replace => Answer<AcquireReply>,
         shorten: Shorten => AcquireReply,
     }
 

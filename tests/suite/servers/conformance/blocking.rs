@@ -6,7 +6,7 @@ use std::{sync::mpsc, thread, time::Duration};
 
 use redlock_core::{
     Resources, Token, async_trait,
-    node::{Acquire, AcquireReply, BackendError, Extend, LockBackend, Release, ReleaseReply},
+    node::{Acquire, AcquireReply, Answer, BackendError, Extend, LockBackend, Release, ReleaseReply},
 };
 use redlock_redis_rs::redis::{self, Client, Cmd};
 use tokio::sync::oneshot;
@@ -49,22 +49,22 @@ impl Blocking {
 
 #[async_trait]
 impl LockBackend for Blocking {
-    async fn acquire(&self, request: Acquire<'_>) -> Result<AcquireReply, BackendError> {
+    async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.eval(ACQUIRE, request.resources, request.token, request.ttl).await.map(vote)
     }
 
-    async fn extend(&self, request: Extend<'_>) -> Result<AcquireReply, BackendError> {
+    async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         self.eval(EXTEND, request.resources, request.token, request.ttl).await.map(vote)
     }
 
-    async fn release(&self, request: Release<'_>) -> Result<ReleaseReply, BackendError> {
+    async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         let removed = self.eval(RELEASE, request.resources, request.token, Duration::ZERO);
-        Ok(if removed.await? { ReleaseReply::Removed } else { ReleaseReply::NotHeld })
+        Ok(if removed.await? { ReleaseReply::Removed } else { ReleaseReply::NotHeld }.into())
     }
 }
 
-fn vote(is_granted: bool) -> AcquireReply {
-    if is_granted { AcquireReply::Granted } else { AcquireReply::Refused }
+fn vote(is_granted: bool) -> Answer<AcquireReply> {
+    if is_granted { AcquireReply::Granted } else { AcquireReply::Refused }.into()
 }
 
 const ACQUIRE: &str = "

@@ -79,27 +79,30 @@ impl Request {
             }};
         }
         let reply = match self.kind {
-            Kind::Acquire | Kind::Restore => node.acquire(acquire).await.map(vote),
+            Kind::Acquire | Kind::Restore => node.acquire(acquire).await.map(|answer| vote(answer.reply)),
             Kind::AcquireFenced => node
                 .acquire_fenced(AcquireFenced::new(acquire, self.number.get(), counter_ttl))
                 .await
-                .map(fenced),
-            Kind::Extend => node.extend(with_mode!(Extend::new(names, token, ttl, TIMEOUT))).await.map(vote),
+                .map(|answer| fenced(answer.reply)),
+            Kind::Extend => node
+                .extend(with_mode!(Extend::new(names, token, ttl, TIMEOUT)))
+                .await
+                .map(|answer| vote(answer.reply)),
             Kind::Raise => {
                 let mut raise = Raise::new(names, token, self.number, counter_ttl, TIMEOUT);
                 raise.ttl = (self.ttl > 0).then_some(ttl);
-                node.raise(raise).await.map(fenced)
+                node.raise(raise).await.map(|answer| fenced(answer.reply))
             }
             Kind::Replace => node
                 .replace(with_mode!(Replace::new(names, &self.old_token, token, ttl, TIMEOUT)))
                 .await
-                .map(vote),
+                .map(|answer| vote(answer.reply)),
             Kind::Shorten => {
                 node.shorten(with_mode!(Shorten::new(names, token, ttl, TIMEOUT))).await.map(vote)
             }
             Kind::Release => {
                 let reply = node.release(with_mode!(Release::new(names, token, TIMEOUT))).await;
-                reply.map(|reply| Reply::granted_if(reply == ReleaseReply::Removed))
+                reply.map(|answer| Reply::granted_if(answer.reply == ReleaseReply::Removed))
             }
             Kind::HoldBack | Kind::CancelHoldBack => {
                 let mut hold_back = HoldBack::new(names, ttl, TIMEOUT);
@@ -117,7 +120,7 @@ impl Request {
             Kind::Inspect => {
                 let mut inspect = Inspect::new(names, TIMEOUT);
                 inspect.notes = self.has_option(0);
-                node.inspect(inspect).await.map(Reply::States)
+                node.inspect(inspect).await.map(|answer| Reply::States(answer.reply))
             }
             // A watch is only a hint, so its result does not matter. It must not change any key.
             Kind::Watch => {
