@@ -200,7 +200,7 @@ async fn uptime_is_unknown_if_the_server_forbids_info_in_scripts() {
     }
 }
 
-/// Without `max_ttl`, the server votes once three probes have failed, and the client then backs off. Only
+/// Without `max_ttl`, the script's refusal lets the server vote, and the client then avoids `INFO`. Only
 /// redis-rs is tested, because fred cannot connect through a proxy that closes the connection on `INFO`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn info_command_is_sent_less_often_if_it_makes_a_proxy_disconnect() {
@@ -214,9 +214,8 @@ async fn info_command_is_sent_less_often_if_it_makes_a_proxy_disconnect() {
     for _ in 0..50 {
         redlock.try_lock("a", MAX_TTL).await.unwrap().unlock().await.unwrap();
     }
-    // Each probe causes a reconnect, so the number of connections shows how often the client probed. The
-    // locks still succeed, because a request that was in flight on a closed connection is sent again.
-    assert!((2..20).contains(&server.connections()), "{}", server.connections());
+    // The only plain `INFO` has closed the first connection.
+    assert_eq!(server.connections(), 2);
 }
 
 /// `unknown_uptime_votes` applies only if the server's reply shows that it does not report its uptime. Here
