@@ -77,6 +77,7 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
     ///
     /// The first poll alone proves too little, because a thread can be preempted for a whole round trip.
     #[doc(hidden)] // Only redis-rs needs it, because it cannot implement `is_closed`.
+    #[must_use]
     fn may_be_unsent(error: &BackendError) -> bool {
         let _ = error;
         false

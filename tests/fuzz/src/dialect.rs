@@ -142,15 +142,15 @@ fn lost_connection() -> BackendError {
 impl Request {
     async fn run(&self, dialect: &Dialect, server: &MockServer<'_>, only_scripts: bool) {
         let resources: Resources = if self.has_two_resources { ["a", "b"].into() } else { "a".into() };
-        let send = |command| std::future::ready(server.send(command));
+        let send = |command| std::future::ready(server.send(command).map(Into::into));
         let outcome = if self.is_acquire {
             let acquire = Acquire::new(&resources, &server.token, TTL, TTL);
             let outcome = dialect.send_acquire(&acquire, send).await;
-            outcome.map(|reply| reply == AcquireReply::Granted)
+            outcome.map(|answer| answer.reply == AcquireReply::Granted)
         } else {
             let release = Release::new(&resources, &server.token, TTL);
             let outcome = dialect.send_release(&release, send).await;
-            outcome.map(|reply| reply == ReleaseReply::Removed)
+            outcome.map(|answer| answer.reply == ReleaseReply::Removed)
         };
         let sent = server.sent.lock().expect("the mutex is not poisoned");
         self.assert_outcome(outcome.as_ref(), &sent, only_scripts);

@@ -7,12 +7,12 @@
 mod fred;
 mod redis;
 
-use std::time::Duration;
+use std::{fmt::Debug, time::Duration};
 
 use arbitrary::{Arbitrary, Unstructured};
 use redlock_core::{
     BackendError, BackendErrorKind, KeyState, LockBackend, MAX_TTL, Resources, Token,
-    node::{Acquire, AcquireReply, Extend, Inspect, Release, ReleaseReply},
+    node::{self, Acquire, AcquireReply, Extend, Inspect, Release, ReleaseReply},
 };
 
 /// Sends one request through an adapter, and checks how the adapter interprets the reply.
@@ -71,10 +71,25 @@ impl Exchange {
         self.names.iter().map(String::as_str).collect()
     }
 
+    /// Returns whether the request's script also identifies its server. The mock then adds a stamp to its
+    /// reply.
+    fn is_stamped(&self) -> bool {
+        matches!(self.verb, Verb::Acquire | Verb::Inspect)
+    }
+
+    /// Returns whether an error with this text shows that the keys of a release hold no lock.
+    fn proves_loss(&self, error: &impl Debug) -> bool {
+        let text = format!("{error:?}").to_ascii_lowercase();
+        self.verb == Verb::Release
+            && ["operation against a key", "of string type"].iter().any(|it| text.contains(it))
+    }
+
     /// Sends the request to `node` and returns the outcome.
     async fn send_to(&self, node: &impl LockBackend) -> Outcome {
         let (resources, token) = (self.resources(), token());
-        let granted = |reply| if reply == AcquireReply::Granted { Outcome::Yes } else { Outcome::No };
+        let granted = |answer: node::Answer<_>| {
+            if answer.reply == AcquireReply::Granted { Outcome::Yes } else { Outcome::No }
+        };
         let outcome = match self.verb {
             Verb::Acquire => {
                 node.acquire(Acquire::new(&resources, &token, self.ttl, TIMEOUT)).await.map(granted)
@@ -83,11 +98,14 @@ impl Exchange {
                 node.extend(Extend::new(&resources, &token, self.ttl, TIMEOUT)).await.map(granted)
             }
             Verb::Release => {
-                let removed =
-                    |released| if released == ReleaseReply::Removed { Outcome::Yes } else { Outcome::No };
+                let removed = |answer: node::Answer<_>| {
+                    if answer.reply == ReleaseReply::Removed { Outcome::Yes } else { Outcome::No }
+                };
                 node.release(Release::new(&resources, &token, TIMEOUT)).await.map(removed)
             }
-            Verb::Inspect => node.inspect(Inspect::new(&resources, TIMEOUT)).await.map(Outcome::Keys),
+            Verb::Inspect => {
+                node.inspect(Inspect::new(&resources, TIMEOUT)).await.map(|it| Outcome::Keys(it.reply))
+            }
         };
         outcome.unwrap_or_else(|error| failed(&error))
     }
@@ -130,7 +148,12 @@ impl Exchange {
             Verb::Release => None,
         };
         let keys = std::iter::once(self.names.len().to_string()).chain(self.names.iter().cloned());
-        keys.chain(token).chain(last).map(String::into_bytes).collect()
+        // A first request lists no server that need not report.
+        keys.chain(token)
+            .chain(last)
+            .chain(self.is_stamped().then(String::new))
+            .map(String::into_bytes)
+            .collect()
     }
 }
 
@@ -165,5 +188,7 @@ thread_local! {
         tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
 }
 
+/// The stamp of a server that forbids `INFO` in scripts.
+const STAMP: &str = "refused:mock";
 /// The request timeout, which never expires because the mock connections reply immediately.
 const TIMEOUT: Duration = Duration::from_secs(600);

@@ -16,7 +16,7 @@ use redlock_core::{BackendError, BackendErrorKind, Runtime};
 use redlock_fred::fuzzing;
 use redlock_protocol::{ClientConnection, Command, LeadsTo, Node, Value as Received};
 
-use super::{Answer, Exchange, Key, Outcome, RUNTIME, ReplyShape, Verb};
+use super::{Answer, Exchange, Key, Outcome, RUNTIME, ReplyShape, STAMP, Verb};
 
 /// A description of a fred `Value` that the fuzzer can generate. `Bit` and `Pairs` produce well-formed script
 /// replies.
@@ -119,7 +119,8 @@ pub(super) fn check(exchange: &Exchange) {
         Answer::FredError(failure) => Err(failure.error()),
         Answer::Wire(_) | Answer::Tree(_) | Answer::Error(_) => return,
     };
-    let connection = MockConnection { reply: reply.clone(), sent: Arc::default() };
+    let stamp = |value| if exchange.is_stamped() { Value::Array(vec![value, STAMP.into()]) } else { value };
+    let connection = MockConnection { reply: reply.clone().map(stamp), sent: Arc::default() };
     let node = Node::over(connection.clone(), LeadsTo::Unknown);
     let outcome = RUNTIME.with(|runtime| runtime.block_on(exchange.send_to(&node)));
 
@@ -129,6 +130,7 @@ pub(super) fn check(exchange: &Exchange) {
         arguments[1..].iter().map(|value| value.as_bytes_str().expect("text").as_bytes().to_vec());
     assert_eq!(arguments.collect::<Vec<_>>(), exchange.arguments());
     match (&exchange.answer, &reply) {
+        _ if outcome == Outcome::No && exchange.proves_loss(&reply) => {}
         (Answer::FredError(failure), _) => failure.assert_outcome(&outcome),
         (_, Ok(value)) => exchange.assert_outcome(&outcome, &shape(exchange.verb, value)),
         (_, Err(_)) => unreachable!("only `Answer::FredError` produces an error"),

@@ -17,7 +17,7 @@ use redlock_redis_rs::{
     },
 };
 
-use super::{Answer, Exchange, Key, Outcome, RUNTIME, ReplyShape, Verb};
+use super::{Answer, Exchange, Key, Outcome, RUNTIME, ReplyShape, STAMP, Verb};
 
 /// A description of a redis-rs `Value` that the fuzzer can generate. `Bit` and `Pairs` produce well-formed
 /// script replies. Deeply nested values are covered by `Answer::Wire`.
@@ -145,7 +145,14 @@ pub(super) fn check(exchange: &Exchange) {
         Answer::Error(failure) => Err(failure.error()),
         Answer::Fred(_) | Answer::FredError(_) => return,
     };
-    let connection = MockConnection { answer: answer.clone(), received: Arc::default() };
+    // The reply alone is a malformed stamp, unless it happens to look like one.
+    let unstamped = RedisBackend::new(MockConnection { answer: answer.clone(), received: Arc::default() });
+    let is_granted = RUNTIME.with(|runtime| runtime.block_on(exchange.send_to(&unstamped))) == Outcome::Yes;
+    assert!(!(is_granted && exchange.is_stamped() && matches!(answer, Ok(Value::Int(_)))), "{answer:?}");
+
+    let stamp = |value| Value::Array(vec![value, Value::BulkString(STAMP.into())]);
+    let sent_back = answer.clone().map(|value| if exchange.is_stamped() { stamp(value) } else { value });
+    let connection = MockConnection { answer: sent_back, received: Arc::default() };
     let node = RedisBackend::new(connection.clone());
     let outcome = RUNTIME.with(|runtime| runtime.block_on(exchange.send_to(&node)));
 
@@ -155,6 +162,7 @@ pub(super) fn check(exchange: &Exchange) {
     assert_eq!(arguments[0], b"EVAL");
     assert_eq!(arguments[2..], exchange.arguments());
     match (&exchange.answer, &answer) {
+        _ if outcome == Outcome::No && exchange.proves_loss(&answer) => {}
         (Answer::Error(failure), _) => failure.assert_outcome(&outcome),
         (_, Ok(value)) if has_error(value) => {
             let Outcome::Failed(kind) = outcome else { panic!("{value:?} is read as {outcome:?}") };
