@@ -10,8 +10,7 @@
 //! prints the metrics in the format that Prometheus scrapes.
 //!
 //! To get the same logs and metrics in your own service, depend on `redlock-redis-rs` or `redlock-fred` with
-//! `features = ["tracing", "metrics-0_25"]`. If your exporter uses version 0.24 of the `metrics` crate,
-//! enable `metrics` instead of `metrics-0_25`.
+//! `features = ["tracing", "metrics-0_25"]`. Your exporter must use version 0.25 of the `metrics` crate.
 
 use std::{env, error::Error as StdError, io, time::Duration};
 

@@ -6,7 +6,7 @@
 //! application's subscriber or recorder, which may block or panic.
 
 #![cfg_attr(
-    not(all(feature = "tracing", any(feature = "metrics", feature = "metrics-0_25"))),
+    not(all(feature = "tracing", feature = "metrics-0_25")),
     allow(unused, reason = "the data for a report is unused if its feature is disabled")
 )]
 
@@ -42,7 +42,7 @@ mod call;
 mod events;
 mod health;
 mod labels;
-#[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+#[cfg(feature = "metrics-0_25")]
 mod metrics;
 mod moment;
 
@@ -54,7 +54,7 @@ pub(crate) struct Telemetry {
     label: Option<Arc<str>>,
     #[cfg(feature = "tracing")]
     events: events::NodeEvents,
-    #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+    #[cfg(feature = "metrics-0_25")]
     metrics: metrics::Metrics,
     /// The health of each node, indexed by the node's position.
     health: Vec<health::NodeHealth>,
@@ -72,7 +72,7 @@ impl Telemetry {
         Self {
             #[cfg(feature = "tracing")]
             events: events::NodeEvents::new(label.as_ref(), &nodes),
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             metrics: metrics::Metrics::new(label.as_ref(), &nodes),
             health: nodes.iter().map(|_| Default::default()).collect(),
             label,
@@ -81,7 +81,7 @@ impl Telemetry {
 
     /// Registers the metrics with their initial values. Call this once the lock manager has been built.
     pub(crate) fn manager_built(&self) {
-        #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+        #[cfg(feature = "metrics-0_25")]
         self.metrics.manager_built();
     }
 
@@ -90,7 +90,7 @@ impl Telemetry {
         ignore_panics(|| {
             #[cfg(feature = "tracing")]
             events::lock_dropped(token);
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             self.metrics.unlocked("dropped");
         });
     }
@@ -100,7 +100,7 @@ impl Telemetry {
         ignore_panics(|| {
             #[cfg(feature = "tracing")]
             events::lock_kept(token);
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             self.metrics.unlocked("kept");
         });
     }
@@ -135,7 +135,7 @@ impl Telemetry {
         };
         #[cfg(feature = "tracing")]
         events::round_decided(verb, token, outcome, votes);
-        #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+        #[cfg(feature = "metrics-0_25")]
         self.metrics.round_decided(verb, outcome);
     }
 
@@ -149,7 +149,7 @@ impl Telemetry {
         };
         #[cfg(feature = "tracing")]
         events::round_decided(Verb::Raise, token, outcome, votes);
-        #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+        #[cfg(feature = "metrics-0_25")]
         self.metrics.counters_raised(outcome);
     }
 
@@ -159,7 +159,7 @@ impl Telemetry {
         ignore_panics(|| {
             #[cfg(feature = "tracing")]
             events::round_decided(Verb::Acquire, token, "cancelled", votes);
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             self.metrics.round_decided(Verb::Acquire, "cancelled");
         });
     }
@@ -178,7 +178,7 @@ impl Telemetry {
     ) {
         let (elapsed, outcome) = (now.since(start), node_outcome.label());
         let error = if let NodeOutcome::Failed(error) = node_outcome { Some(error) } else { None };
-        #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+        #[cfg(feature = "metrics-0_25")]
         self.metrics.request_finished(node, verb, outcome, elapsed);
         #[cfg(feature = "tracing")]
         self.events.request_finished(node, verb, outcome, elapsed, error, token);
@@ -224,7 +224,7 @@ impl Telemetry {
     pub(crate) fn pending_releases(&self, node: usize, before: usize, after: usize) {
         #[cfg(feature = "tracing")]
         self.events.pending_releases(node, before, after);
-        #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+        #[cfg(feature = "metrics-0_25")]
         self.metrics.pending_releases(node, before, after);
     }
 
@@ -232,7 +232,7 @@ impl Telemetry {
     fn record_health(&self, node: usize, now: Moment, error: Option<&BackendError>) {
         let update = self.health[node].record(now, error.map(BackendError::kind));
         if update.health_changed {
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             self.metrics.health_changed(node, || self.health[node].is_healthy());
         }
         if let Some(transition) = update.transition {
@@ -254,7 +254,7 @@ impl fmt::Debug for Telemetry {
 pub(crate) struct LockTelemetry {
     /// The time at which the lock was acquired.
     start: Moment,
-    #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+    #[cfg(feature = "metrics-0_25")]
     held_lock: metrics::HeldLock,
     /// Whether the loss of the lock has already been reported.
     lost: AtomicBool,
@@ -265,7 +265,7 @@ impl LockTelemetry {
     pub(crate) fn begin(manager: &Telemetry, clock: &dyn Runtime) -> Self {
         Self {
             start: Moment::now(clock),
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             held_lock: manager.metrics.track_held_lock(clock),
             lost: AtomicBool::new(false),
         }
@@ -276,9 +276,9 @@ impl LockTelemetry {
         if !self.lost.swap(true, Ordering::Relaxed) {
             #[cfg(feature = "tracing")]
             events::lost(manager.label.as_deref(), resources, token, loss.label());
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             manager.metrics.lost(loss);
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             self.held_lock.end();
         }
     }
@@ -300,9 +300,9 @@ impl LockTelemetry {
             if now >= valid_until {
                 self.lost(manager, resources, token, Loss::Expired);
             }
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             manager.metrics.record_hold_duration(Moment(Some(now)).since(self.start));
-            #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+            #[cfg(feature = "metrics-0_25")]
             self.held_lock.end();
         });
     }

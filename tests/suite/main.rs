@@ -226,9 +226,9 @@ mod telemetry {
     mod limits;
     mod metrics;
     mod no_expiry;
+    mod recorders;
     #[cfg(target_os = "linux")]
     mod scrapes;
     mod spreading;
-    mod versions;
     mod vote_counts;
 }

@@ -98,7 +98,7 @@ impl<'a> Call<'a> {
             outcome.fence(),
             elapsed,
         );
-        #[cfg(any(feature = "metrics", feature = "metrics-0_25"))]
+        #[cfg(feature = "metrics-0_25")]
         self.telemetry.metrics.call_ended(self.kind, outcome.label(), elapsed);
     }
 }

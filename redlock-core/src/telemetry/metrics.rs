@@ -13,17 +13,19 @@ use std::{
     time::Duration,
 };
 
+use metrics::{Key, Unit::Seconds, describe_counter, describe_gauge, describe_histogram};
+
 use self::{
     keys::Family,
+    recorder::{LabelPair, add_to_gauge, new_key, record_duration},
     shared_gauge::{Contribution, GaugeKind, SharedGauge},
-    versions::{Key, LabelPair, add_to_gauge, for_each_version, record_duration},
 };
 use super::{CallKind, Label, Loss, Verb, ignore_panics};
 use crate::runtime::Runtime;
 
 mod keys;
+mod recorder;
 mod shared_gauge;
-mod versions;
 
 /// The metrics of one lock manager.
 #[derive(Debug)]
@@ -45,7 +47,7 @@ impl Metrics {
         let labels: Vec<LabelPair> =
             manager.map(|manager| ("manager", manager.clone())).into_iter().collect();
         let by_outcome = |name, outcomes: &[&'static str]| Family::new(name, "outcome", outcomes, &labels);
-        let key = |name| Key::new(name, &labels);
+        let key = |name| new_key(name, &labels);
         Self {
             locks: by_outcome(LOCKS, &LOCK_OUTCOMES),
             lock_duration: by_outcome(LOCK_DURATION, &LOCK_OUTCOMES),
@@ -164,7 +166,7 @@ impl NodeMetrics {
     fn new(node: &Arc<str>, labels: &[LabelPair]) -> Self {
         let mut node_labels = vec![("node", node.clone())];
         node_labels.extend_from_slice(labels);
-        let key = |name| Key::new(name, &node_labels);
+        let key = |name| new_key(name, &node_labels);
         let requests = VERBS.map(|verb| {
             let mut verb_labels = node_labels.clone();
             verb_labels.insert(1, ("verb", verb.label().into()));
@@ -218,27 +220,20 @@ impl Drop for PendingReleases {
 }
 
 fn describe() {
-    for_each_version! {
-        use facade::{Unit::Seconds, describe_counter, describe_gauge, describe_histogram};
-
-        describe_counter!(LOCKS, "Calls to lock, try_lock and using, by outcome");
-        describe_histogram!(LOCK_DURATION, Seconds, "Time spent acquiring a lock, including waiting");
-        describe_counter!(ROUNDS, "Attempts to acquire a lock, by outcome");
-        describe_counter!(FENCE_RAISES, "Extra round trips to agree on a fencing token, by outcome");
-        describe_counter!(EXTENSIONS, "Attempts to extend a lock, by outcome");
-        describe_counter!(UNLOCKS, "Locks that were unlocked or dropped, by outcome");
-        describe_counter!(LOST, "Locks that were lost before they were released, by reason");
-        describe_histogram!(HOLD_DURATION, Seconds, "How long locks were held");
-        describe_gauge!(LOCKS_HELD, "Number of locks currently held");
-        describe_gauge!(OLDEST_LOCK, Seconds, "Unix time when the oldest held lock was acquired, or 0");
-        describe_counter!(REQUESTS, "Requests to a server, by verb and outcome");
-        describe_histogram!(REQUEST_DURATION, Seconds, "Server response time, including timeouts");
-        describe_gauge!(NODE_HEALTHY, "0 if the latest request to a server failed, otherwise 1");
-        describe_gauge!(
-            PENDING_RELEASES,
-            "Releases that a server has not confirmed and that are being retried"
-        );
-    }
+    describe_counter!(LOCKS, "Calls to lock, try_lock and using, by outcome");
+    describe_histogram!(LOCK_DURATION, Seconds, "Time spent acquiring a lock, including waiting");
+    describe_counter!(ROUNDS, "Attempts to acquire a lock, by outcome");
+    describe_counter!(FENCE_RAISES, "Extra round trips to agree on a fencing token, by outcome");
+    describe_counter!(EXTENSIONS, "Attempts to extend a lock, by outcome");
+    describe_counter!(UNLOCKS, "Locks that were unlocked or dropped, by outcome");
+    describe_counter!(LOST, "Locks that were lost before they were released, by reason");
+    describe_histogram!(HOLD_DURATION, Seconds, "How long locks were held");
+    describe_gauge!(LOCKS_HELD, "Number of locks currently held");
+    describe_gauge!(OLDEST_LOCK, Seconds, "Unix time when the oldest held lock was acquired, or 0");
+    describe_counter!(REQUESTS, "Requests to a server, by verb and outcome");
+    describe_histogram!(REQUEST_DURATION, Seconds, "Server response time, including timeouts");
+    describe_gauge!(NODE_HEALTHY, "0 if the latest request to a server failed, otherwise 1");
+    describe_gauge!(PENDING_RELEASES, "Releases that a server has not confirmed and that are being retried");
 }
 
 /// All verbs, which must be in declaration order because `NodeMetrics::requests` is indexed by

@@ -11,10 +11,7 @@ pub(crate) struct Moment(pub(super) Option<Instant>);
 
 impl Moment {
     pub(crate) fn now(clock: &dyn Runtime) -> Self {
-        Self(
-            cfg!(any(feature = "tracing", feature = "metrics", feature = "metrics-0_25"))
-                .then(|| clock.now()),
-        )
+        Self(cfg!(any(feature = "tracing", feature = "metrics-0_25")).then(|| clock.now()))
     }
 
     /// Returns the time that passed between `earlier` and `self`, or zero if telemetry is disabled.

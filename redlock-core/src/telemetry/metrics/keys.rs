@@ -3,7 +3,9 @@
 
 use std::borrow::Cow;
 
-use super::versions::{Key, LabelPair, add_to_counter};
+use metrics::Key;
+
+use super::recorder::{LabelPair, add_to_counter, new_key};
 
 /// The keys of a metric that is broken down by one label, such as `outcome`, with a key for each expected
 /// value of that label.
@@ -50,6 +52,6 @@ impl Family {
     fn new_key(&self, value: &'static str) -> Key {
         let mut labels = self.common_labels.clone();
         labels.push((self.label, value.into()));
-        Key::new(self.name, &labels)
+        new_key(self.name, &labels)
     }
 }

@@ -12,9 +12,11 @@ use std::{
     },
 };
 
+use metrics::Key;
+
 use super::{
     super::ignore_panics,
-    versions::{Key, Recorders, set_gauge},
+    recorder::{RecorderId, set_gauge},
 };
 
 /// A process-wide gauge whose value is computed from the contributions of one or more lock managers.
@@ -43,10 +45,10 @@ impl SharedGauge {
     /// Gauges are kept separate per recorder, because tests install thread-local recorders and must not see
     /// each other's values.
     pub(super) fn get_or_create(kind: GaugeKind) -> Arc<Self> {
-        let recorder = Recorders::current();
+        let recorder = RecorderId::current();
         let mut registry = REGISTRY.lock().unwrap_or_else(PoisonError::into_inner);
         registry.retain(|(_, gauge)| gauge.strong_count() > 0);
-        let same = |(gauge_recorder, gauge): &(Recorders, Weak<Self>)| {
+        let same = |(gauge_recorder, gauge): &(RecorderId, Weak<Self>)| {
             gauge.upgrade().filter(|gauge| *gauge_recorder == recorder && gauge.kind.key() == kind.key())
         };
         registry.iter().find_map(same).unwrap_or_else(|| {
@@ -173,7 +175,7 @@ impl Drop for Contribution {
 }
 
 /// All shared gauges in the process, each with the recorders that it belongs to.
-static REGISTRY: Mutex<Vec<(Recorders, Weak<SharedGauge>)>> = Mutex::new(Vec::new());
+static REGISTRY: Mutex<Vec<(RecorderId, Weak<SharedGauge>)>> = Mutex::new(Vec::new());
 /// The ID to give the next `Contribution`.
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
@@ -181,10 +183,10 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 mod tests {
     use std::cell::Cell;
 
-    use super::*;
+    use super::{super::recorder::new_key, *};
 
     fn gauge(name: &'static str) -> Arc<SharedGauge> {
-        SharedGauge::get_or_create(GaugeKind::Healthy(Key::new(name, &[])))
+        SharedGauge::get_or_create(GaugeKind::Healthy(new_key(name, &[])))
     }
 
     fn summary(gauge: &SharedGauge) -> (Option<u64>, usize) {
