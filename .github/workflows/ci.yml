@@ -13,8 +13,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-node@v4
+      - uses: actions/checkout@v7
+      - uses: actions/setup-node@v7
         with: { node-version: 26 }
       - run: rustup toolchain install "$PINNED_RUST" --profile minimal --component clippy,rustfmt && rustup default "$PINNED_RUST"
       # Only root can partition a network. sudo resets the environment, so the variables are passed explicitly.
@@ -25,8 +25,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-node@v4
+      - uses: actions/checkout@v7
+      - uses: actions/setup-node@v7
         with: { node-version: 26 }
       - run: rustup toolchain install stable --profile minimal
       - run: tests/run
@@ -37,9 +37,9 @@ jobs:
     runs-on: macos-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install "$PINNED_RUST" --profile minimal --component clippy && rustup default "$PINNED_RUST"
-      - run: cargo clippy -p redlock-core -p redlock-protocol -p redlock-redis-rs -p redlock-fred -p redlock-cli --all-features --locked -- -D warnings
+      - run: CARGO_BUILD_WARNINGS=deny cargo clippy -p redlock-core -p redlock-protocol -p redlock-redis-rs -p redlock-fred -p redlock-cli --all-features --locked
       - run: cargo test -p redlock-core -p redlock-protocol -p redlock-redis-rs -p redlock-fred --all-features --locked
       - run: tests/run
       - run: cargo run --locked --example quickstart
@@ -48,23 +48,23 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install "$PINNED_RUST" --profile minimal && rustup default "$PINNED_RUST"
       - run: cargo doc --workspace --no-deps --all-features --locked
-        env: { RUSTDOC: "${{ github.workspace }}/.ci/rustdoc", RUSTDOCFLAGS: "--cfg docsrs -D warnings" }
+        env: { RUSTDOC: "${{ github.workspace }}/.ci/rustdoc", RUSTDOCFLAGS: "--cfg docsrs", CARGO_BUILD_WARNINGS: deny }
   # Tests the alerting rules in docs/alerts.yml with Prometheus's `promtool`.
   alerts:
     runs-on: ubuntu-latest
     timeout-minutes: 10
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: tests/tools/alerts
   # Checks the licences, sources and security advisories of the dependencies against deny.toml.
   deny:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install stable --profile minimal
       - run: cargo install cargo-deny --version 0.22.3 --locked --debug
       - run: cargo deny --locked check
