@@ -165,11 +165,11 @@ mod tests {
 
     const HOURLY: Schedule = Schedule {
         name: "cron:hourly",
-        period: Duration::from_secs(3_600),
-        min_hold: Duration::from_secs(60),
+        period: Duration::from_hours(1),
+        min_hold: Duration::from_mins(1),
         acquire_timeout: Duration::from_secs(5),
         max_delay: Duration::from_secs(10),
-        job_timeout: Duration::from_secs(1_800),
+        job_timeout: Duration::from_mins(30),
         ttl: Duration::from_secs(30),
     };
 

@@ -50,12 +50,9 @@ async fn lock_handed_over_in_a_message_cannot_be_taken_over_twice() {
     let redlock = redlock_examples::connect([]).unwrap();
     let message = handle_request(&redlock).await.unwrap();
     let while_in_transit = redlock.try_lock("account:7", Duration::from_secs(30)).await;
-    assert!(
-        matches!(while_in_transit, Err(Error::Contended(_))),
-        "the account stays locked: {while_in_transit:?}"
-    );
+    std::assert_matches!(while_in_transit, Err(Error::Contended(_)), "the account stays locked");
     assert!(work(&redlock, &message).await.is_ok());
-    assert!(matches!(work(&redlock, &message).await, Err(Error::Lost(_))));
+    std::assert_matches!(work(&redlock, &message).await, Err(Error::Lost(_)));
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ async fn lock_acquires_all_of_its_resources_or_none() {
     let redlock = redlock_examples::connect([]).unwrap();
     let transfer = redlock.lock(["account:1", "account:2"], TTL).await.unwrap();
     let overlapping = redlock.try_lock(["account:3", "account:2"], TTL).await;
-    assert!(matches!(overlapping, Err(Error::Contended(_))), "{overlapping:?}");
+    std::assert_matches!(overlapping, Err(Error::Contended(_)));
     assert!(!is_free(&redlock, "account:1").await.unwrap());
     assert!(is_free(&redlock, "account:3").await.unwrap(), "the refused call should leave no key behind");
     transfer.unlock().await.unwrap();

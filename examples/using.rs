@@ -35,6 +35,8 @@ async fn report(lease: Lease) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use redlock_redis_rs::{Error, MemoryBackend, Redlock, TokioRuntime};
 
     use super::*;
@@ -55,6 +57,6 @@ mod tests {
             nodes.iter().for_each(MemoryBackend::shut_down);
         };
         let (report, ()) = tokio::join!(redlock.using("nightly-report", TTL, report), shut_down_nodes);
-        assert!(matches!(report, Err(Error::Lost(_))), "{report:?}");
+        assert_matches!(report, Err(Error::Lost(_)));
     }
 }

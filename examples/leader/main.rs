@@ -44,7 +44,7 @@ mod tests;
 /// The lock's TTL, which largely determines the failover time after a crash.
 const TTL: Duration = Duration::from_secs(3);
 /// How long the example runs when it uses real servers.
-const RUN_TIME: Duration = Duration::from_secs(60);
+const RUN_TIME: Duration = Duration::from_mins(1);
 
 /// Competes for leadership, and calls `lead` with the new term each time this candidate is elected. The
 /// leader resigns by returning from `lead`. After resigning or losing the lock, the candidate competes again.

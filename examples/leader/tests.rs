@@ -2,9 +2,12 @@
 //! task and records when its terms start and end. A candidate panics if it is elected while another candidate
 //! still leads.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicUsize, Ordering},
+use std::{
+    assert_matches,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use redlock_redis_rs::BackendErrorKind;
@@ -98,7 +101,7 @@ async fn candidates_campaign_again_after_the_acquire_timeout_of_their_builder() 
     nodes[1].start();
     sleep(TTL * 5).await;
     let leaders = record.leaders.lock().unwrap();
-    assert!(matches!(leaders[..], [first, second] if first != second), "{leaders:?}");
+    assert_matches!(leaders[..], [first, second] if first != second);
 }
 
 #[tokio::test(start_paused = true)]

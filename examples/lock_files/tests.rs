@@ -26,7 +26,7 @@ async fn directory_backend_passes_the_conformance_suite_with_faults() {
     let [backend, second] = [(); 2].map(|()| LockDirectory::open(directory.parent.path().join("node")));
     directory.create();
     // Use a long timeout, because each request flushes a file to a disk that other processes may keep busy.
-    let timeout = Duration::from_secs(60);
+    let timeout = Duration::from_mins(1);
     let suite = Suite::new(&backend, &runtime).node(&directory).second(&second).timeout(timeout);
     let passed = suite.check().await.unwrap();
     let skipped = passed.skipped();
@@ -134,7 +134,7 @@ async fn run_child_process(directory: &Path) {
         .build()
         .unwrap();
     for _ in 0..INCREMENTS {
-        let lock = redlock.lock("counter", Duration::from_secs(60)).await.unwrap();
+        let lock = redlock.lock("counter", Duration::from_mins(1)).await.unwrap();
         let counted = fs::read_to_string(directory.join("counter")).map_or(0, |text| text.parse().unwrap());
         tokio::time::sleep(Duration::from_millis(5)).await;
         fs::write(directory.join("counter"), (counted + 1).to_string()).unwrap();
@@ -204,4 +204,4 @@ const DIRECTORY_VARIABLE: &str = "REDLOCK_LOCK_FILES_TEST";
 /// The number of times that each child process increments the counter.
 const INCREMENTS: u64 = 50;
 /// A TTL and a timeout that no test reaches.
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);

@@ -34,7 +34,7 @@ async fn queued_requests_are_not_sent_after_a_drop_or_a_timeout() {
     let node = client::node(server.address());
     let [token, other] = ["a", "b"].map(|digit| digit.repeat(40).parse::<Token>().unwrap());
     let [first, dropped, late] = ["first", "dropped", "late"].map(Resources::from);
-    let (long, short) = (Duration::from_secs(60), Duration::from_millis(300));
+    let (long, short) = (Duration::from_mins(1), Duration::from_millis(300));
     node.acquire(Acquire::new(&first, &token, long, long)).await.unwrap();
     server.signal("-STOP");
     // One large request fills the socket's buffers, so that the next requests stay in the client's queue.

@@ -2,7 +2,7 @@
 //! expected text. The other tests check the argument parser, that a failed release does not fail a deposit,
 //! and that each store rejects outdated fencing tokens.
 
-use std::{num::NonZeroU64, sync::Arc};
+use std::{assert_matches, num::NonZeroU64, sync::Arc};
 
 use redlock_redis_rs::{BackendErrorKind, async_trait};
 
@@ -102,8 +102,9 @@ async fn assert_checks_fencing_tokens([a, b]: [Arc<dyn Account>; 2]) {
     b.write(4, second).await.unwrap();
     assert!(stale(a.write(5, first).await.map(|()| 0)));
     assert!(stale(a.read(first).await));
-    assert!(
-        matches!(a.write(6, None).await, Err(AccountError::Other(_))),
+    assert_matches!(
+        a.write(6, None).await,
+        Err(AccountError::Other(_)),
         "a write without a fencing token should fail"
     );
     assert_eq!(b.read(second).await.unwrap(), 4);

@@ -116,7 +116,7 @@ async fn withdrawal_that_loses_its_lock_returns_500_and_books_nothing() {
 async fn lock_loss_detected_only_at_release_is_reported() {
     // With such a long TTL, no extension runs during the fraud check and notices that the keys are gone. The
     // lease therefore still looks valid when the withdrawal is booked.
-    let service = Service::start(|bank| bank.ttl = Duration::from_secs(600)).await;
+    let service = Service::start(|bank| bank.ttl = Duration::from_mins(10)).await;
     let delete_keys = async {
         while service.nodes.iter().any(|node| node.get("bank:account:7").is_none()) {
             tokio::task::yield_now().await;

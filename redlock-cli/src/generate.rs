@@ -36,7 +36,7 @@ pub(crate) fn page(definitions: &Command, subcommand: Option<&str>) -> io::Resul
     man.render_name_section(&mut page)?;
     // Use clap's usage line, because the synopsis from clap_mangen omits the `--` before the command and the
     // `...` after repeatable arguments.
-    section("SYNOPSIS", usage.trim_start_matches("Usage: ")).to_writer(&mut page)?;
+    section("SYNOPSIS", usage.trim_prefix("Usage: ")).to_writer(&mut page)?;
     man.render_description_section(&mut page)?;
     man.render_options_section(&mut page)?;
     if has_subcommands {

@@ -178,7 +178,7 @@ const TOLERANCE_DIVISOR: u32 = 3;
 mod tests {
     use super::*;
 
-    const MAX_TTL: Duration = Duration::from_secs(60);
+    const MAX_TTL: Duration = Duration::from_mins(1);
 
     /// Returns three working nodes whose servers have these uptimes, in seconds, at `now`.
     fn nodes(uptimes: [u64; 3], now: Instant) -> [NodeHealth; 3] {

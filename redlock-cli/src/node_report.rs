@@ -244,7 +244,7 @@ mod tests {
             answered: Ok(()),
             writes: Ok(TrialWrite::Accepted),
             server: Some(Arc::new(server)),
-            uptime: Some(Duration::from_secs(3_600)),
+            uptime: Some(Duration::from_hours(1)),
             standing: Standing::default(),
             longest_wait: None,
             skew: Some(Skew { ahead: -1.25, bound: 0.5 }),

@@ -30,7 +30,7 @@ pub(crate) fn explain(error: &clap::Error, definitions: &Command, line: &[OsStri
         return format!("{suggestion}\nFor more information, try 'redlock {subcommand_prefix}--help'.");
     }
     let text = error.render().to_string();
-    let lines = text.strip_prefix("error: ").unwrap_or(&text).lines().map(str::trim);
+    let lines = text.trim_prefix("error: ").lines().map(str::trim);
     // Drop clap's tip to put an unknown option after `--`. Following it would pass a mistyped `redlock`
     // option to the user's command.
     let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("tip: to pass "));
@@ -208,7 +208,7 @@ pub(crate) fn classify<'a>(subcommand: &'a Command, word: &'a str) -> Option<Wor
         if takes_value(option) {
             return Some(match &letters[position + letter.len_utf8()..] {
                 "" => Word::OptionBeforeValue(option),
-                value => Word::OptionWithValue(option, value.strip_prefix('=').unwrap_or(value)),
+                value => Word::OptionWithValue(option, value.trim_prefix('=')),
             });
         }
     }

@@ -96,7 +96,7 @@ fn io_message(debug: &str) -> Option<String> {
     }
     let fields = debug.strip_prefix("Custom { kind: ").or_else(|| debug.strip_prefix("Error { kind: "))?;
     let cause = fields.split_once(": ")?.1.strip_suffix(" }")?;
-    Some(match cause.strip_prefix('"').and_then(|quoted| quoted.strip_suffix('"')) {
+    Some(match cause.strip_circumfix('"', '"') {
         Some(text) => text.replace("\\\"", "\""),
         None => io_message(cause).unwrap_or_else(|| cause.to_owned()),
     })

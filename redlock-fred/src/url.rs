@@ -107,15 +107,17 @@ const SCHEMES: [Scheme; 16] = [
     Scheme::new("valkeys+unix", Path::Socket),
 ];
 const NODE: &[&str] = &["node"];
-#[cfg(not(feature = "sentinel-auth"))]
-const SENTINEL_PARAMETERS: &[&str] = &["sentinelServiceName"];
 /// The query parameters of a Sentinel URL. The Sentinels' user name and password are accepted only with the
 /// `sentinel-auth` feature, because fred ignores them otherwise.
-#[cfg(feature = "sentinel-auth")]
-const SENTINEL_PARAMETERS: &[&str] = &["sentinelServiceName", "sentinelUsername", "sentinelPassword"];
+const SENTINEL_PARAMETERS: &[&str] = cfg_select! {
+    feature = "sentinel-auth" => &["sentinelServiceName", "sentinelUsername", "sentinelPassword"],
+    _ => &["sentinelServiceName"],
+};
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use redlock_core::LockBackend as _;
     use redlock_protocol::node_url::InvalidUrl;
 
@@ -179,7 +181,7 @@ mod tests {
             if cfg!(feature = "rustls") {
                 assert!(config.expect(url).uses_tls(), "{url}");
             } else {
-                assert!(matches!(config, Err(OpenError::Client(_))), "{url}");
+                assert_matches!(config, Err(OpenError::Client(_)), "{url}");
             }
         }
     }

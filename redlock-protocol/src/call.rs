@@ -261,7 +261,7 @@ mod tests {
     /// Sends a first release, which never probes the server, and returns whether it succeeded.
     async fn release(node: &Node<FakeConnection>, key: &str) -> bool {
         let token = "0".repeat(40).parse().unwrap();
-        node.release(Release::new(&key.into(), &token, Duration::from_secs(60))).await.is_ok()
+        node.release(Release::new(&key.into(), &token, Duration::from_mins(1))).await.is_ok()
     }
 
     #[tokio::test]
@@ -292,7 +292,7 @@ mod tests {
 
     #[tokio::test]
     async fn reply_that_arrives_after_a_reconnection_has_the_facts_of_its_own_connection() {
-        let (token, time) = ("0".repeat(40).parse().unwrap(), Duration::from_secs(60));
+        let (token, time) = ("0".repeat(40).parse().unwrap(), Duration::from_mins(1));
         let [any, late] = ["any", "late"].map(Resources::from);
         for caller_enforces_timeout in [false, true] {
             let (node, send_late_reply) = fake_node();

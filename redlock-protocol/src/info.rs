@@ -235,6 +235,8 @@ const RUN_ID_LEN: usize = 40;
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     const ID: &str = "0123456789abcdef0123456789abcdef01234567";
@@ -364,10 +366,7 @@ mod tests {
                 (Some(refusal), refusal != InScripts),
                 "{reason}"
             );
-            assert!(
-                matches!(report.uptime, Uptime::Unavailable(text) if text.contains(advice)),
-                "{report:?}"
-            );
+            assert_matches!(report.uptime, Uptime::Unavailable(text) if text.contains(advice), "{report:?}");
         }
     }
 
@@ -387,7 +386,7 @@ mod tests {
             assert_eq!(uptime_from(Some(&seconds.to_string())), Uptime::AtLeast(s(lower_bound)), "{seconds}");
         }
         let set_back = parse("uptime_in_seconds:-5");
-        assert!(matches!(set_back.uptime, Uptime::Unreliable(_)));
+        assert_matches!(set_back.uptime, Uptime::Unreliable(_));
         let answer = parse("uptime_in_seconds:11");
         assert_eq!(answer.facts(answer.answered + s(5)).uptime, Uptime::AtLeast(s(15)));
         let longest = parse(&format!("uptime_in_seconds:{}", i64::MAX));

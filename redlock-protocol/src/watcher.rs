@@ -9,6 +9,7 @@
 use std::{
     fmt,
     future::{Future, poll_fn},
+    mem::DropGuard,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     task::{Poll, Waker},
     time::{Duration, Instant},
@@ -184,11 +185,23 @@ impl Watcher {
             }
             None => self.wake_driver(),
         }
-        let _guard = WatchGuard { watcher: self, runtime, watch_id };
+        let _guard = DropGuard::new(watch_id, |watch_id| self.unregister(watch_id, &**runtime));
         match select(receiver, timeout).await {
             Either::Left((result, _)) => result.unwrap_or_else(|_| Err(connection_lost_error())),
             Either::Right(_) => Err(BackendError::timed_out(request.timeout)),
         }
+    }
+
+    /// Removes a watch whose call has completed, timed out or been cancelled. If no other watch remains, the
+    /// connection's idle period starts.
+    fn unregister(&self, watch_id: u64, runtime: &dyn Runtime) {
+        let mut state = self.state();
+        let sender = state.keys.remove(watch_id);
+        if state.keys.is_empty() {
+            state.idle_since = Some(runtime.now());
+        }
+        drop(state);
+        drop(sender);
     }
 
     fn state(&self) -> MutexGuard<'_, WatcherState> {
@@ -265,28 +278,6 @@ impl WatcherState {
     /// end of the last watch needs no wake-up, because the driver's idle timer detects it.
     fn has_work(&self) -> bool {
         self.connection_is_lost || self.keys.has_unread()
-    }
-}
-
-/// A guard that unregisters a watch when the call completes, times out or is cancelled. If no other watch
-/// remains, the guard also starts the connection's idle period.
-struct WatchGuard<'a> {
-    watcher: &'a Watcher,
-    runtime: &'a Arc<dyn Runtime>,
-    watch_id: u64,
-}
-
-impl Drop for WatchGuard<'_> {
-    fn drop(&mut self) {
-        let sender = {
-            let mut state = self.watcher.state();
-            let sender = state.keys.remove(self.watch_id);
-            if state.keys.is_empty() {
-                state.idle_since = Some(self.runtime.now());
-            }
-            sender
-        };
-        drop(sender);
     }
 }
 

@@ -3,7 +3,7 @@
 //! The node builds the commands and interprets their replies. This module sends each command, and converts
 //! the reply or error from redis-rs's types into the protocol's types.
 
-use std::{convert::Infallible, fmt, pin::pin, sync::Arc, time::Duration};
+use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
 use redis::{
     Cmd, ConnectionAddr, Pipeline, RedisFuture, RedisResult, Value,
@@ -170,7 +170,7 @@ impl fmt::Debug for LazyConnection {
 /// and cannot be constructed.
 #[derive(Clone)]
 pub struct LazyConnection {
-    never: Infallible,
+    never: !,
 }
 
 impl ConnectionLike for LazyConnection {

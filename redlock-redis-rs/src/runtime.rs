@@ -18,24 +18,19 @@ pub(crate) fn runtime() -> Option<Arc<dyn Runtime>> {
     if let Ok(runtime) = TokioRuntime::try_current() {
         return Some(Arc::new(runtime.bound()));
     }
-    #[cfg(feature = "smol")]
-    let fallback: Option<Arc<dyn Runtime>> = Some(Arc::new(SmolRuntime::new()));
-    #[cfg(not(feature = "smol"))]
-    let fallback = None;
-    fallback
+    cfg_select! {
+        feature = "smol" => Some(Arc::new(SmolRuntime::new())),
+        _ => None,
+    }
 }
 
 /// Exempts `future` from tokio's cooperative scheduling, to keep requests in order.
 ///
 /// Once a task has used up its budget, tokio makes it yield before it can add a command to redis-rs's queue,
 /// even if the queue has space. A later request could then overtake that command.
-#[cfg(feature = "tokio")]
 pub(crate) fn unconstrained<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    tokio::task::unconstrained(future)
-}
-
-/// Returns `future` unchanged, because only tokio has a cooperative scheduling budget.
-#[cfg(not(feature = "tokio"))]
-pub(crate) fn unconstrained<F: Future>(future: F) -> F {
-    future
+    cfg_select! {
+        feature = "tokio" => tokio::task::unconstrained(future),
+        _ => future,
+    }
 }

@@ -4,19 +4,18 @@
 //! its Cargo features, and panics if they enable none or more than one.
 
 /// Installs ring as the default crypto provider of the process, unless a provider is already installed.
-#[cfg(any(feature = "smol-rustls", feature = "tokio-rustls"))]
 pub(crate) fn install_crypto_provider() {
-    use rustls::crypto::{CryptoProvider, ring};
+    #[cfg(any(feature = "smol-rustls", feature = "tokio-rustls"))]
+    {
+        use rustls::crypto::{CryptoProvider, ring};
 
-    // rustls recommends aws-lc instead of ring, because aws-lc has post-quantum algorithms. A program that
-    // wants aws-lc can install it first, and this function then leaves it in place.
-    #[allow(deprecated, reason = "rustls deprecates the ring provider since 0.23.48")]
-    let provider = ring::default_provider;
-    if CryptoProvider::get_default().is_none() {
-        // Ignore the error, which only means that another thread has just installed a provider.
-        let _ = provider().install_default();
+        // rustls recommends aws-lc instead of ring, because aws-lc has post-quantum algorithms. A program
+        // that wants aws-lc can install it first, and this function then leaves it in place.
+        #[allow(deprecated, reason = "rustls deprecates the ring provider since 0.23.48")]
+        let provider = ring::default_provider;
+        if CryptoProvider::get_default().is_none() {
+            // Ignore the error, which only means that another thread has just installed a provider.
+            let _ = provider().install_default();
+        }
     }
 }
-
-#[cfg(not(any(feature = "smol-rustls", feature = "tokio-rustls")))]
-pub(crate) fn install_crypto_provider() {}

@@ -71,7 +71,7 @@ mod tests {
     fn latency_proxy_delays_each_message_independently_in_both_directions() {
         let (server, one_way) = (Server::start(), Duration::from_secs(1));
         let url = delayed_url(&server, one_way);
-        let mut stream = TcpStream::connect(url.trim_start_matches("redis://")).unwrap();
+        let mut stream = TcpStream::connect(url.trim_prefix("redis://")).unwrap();
         let (start, mut reply) = (Instant::now(), [0; 7]);
         stream.write_all(b"PING\r\n").unwrap();
         thread::sleep(one_way / 2);

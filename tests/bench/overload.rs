@@ -234,4 +234,4 @@ const WRITER_HOLD_TIME: Duration = Duration::from_secs(2);
 const READERS_DEADLINE: Duration = Duration::from_secs(8);
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A TTL or a delay that outlasts every scenario.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);

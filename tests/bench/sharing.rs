@@ -124,4 +124,4 @@ async fn reader_cpu_cost(plan: &Plan) -> Line {
 /// How long a reader holds its lock.
 const READER_HOLD_TIME: Duration = Duration::from_millis(10);
 /// The TTL of locks that must remain held for a whole measurement.
-const LONG: Duration = Duration::from_secs(3_600);
+const LONG: Duration = Duration::from_hours(1);

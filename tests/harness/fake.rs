@@ -209,4 +209,4 @@ fn read_number(from: &mut impl BufRead) -> io::Result<usize> {
 const NATIVE_LOCK_COMMANDS: [&str; 4] = ["SET", "DELIFEQ", "DELEX", "EVALSHA"];
 /// The most words that the server reads for one command. No command of the library is this long.
 const MAX_WORDS: usize = 1_000;
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);

@@ -369,7 +369,7 @@ mod tests {
                     }
                 }));
             }
-            runtime.sleep(Duration::from_secs(60)).await;
+            runtime.sleep(Duration::from_mins(1)).await;
         });
         assert_eq!((runtime.tasks(), runtime.timers()), (0, 0));
         std::mem::take(&mut *wake_log.lock().unwrap())

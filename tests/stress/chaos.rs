@@ -407,7 +407,7 @@ pub fn save_history(entries: &[Entry], file: &Path) -> io::Result<()> {
 /// The number of resources, each of which guards one record. It is small so that the workers contend.
 const RECORDS: usize = 4;
 /// A run of at least this length fails unless every requested kind of fault was injected at least once.
-const FULL_COVERAGE_LENGTH: Duration = Duration::from_secs(60);
+const FULL_COVERAGE_LENGTH: Duration = Duration::from_mins(1);
 /// How often to read the histories while waiting for the workers to recover.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a worker to exit before killing it.

@@ -8,6 +8,7 @@ mod node;
 mod rslock;
 
 use std::{
+    assert_matches,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
@@ -111,7 +112,7 @@ pub(crate) async fn foreign_lock_fails_our_attempts_immediately_without_leftover
     for attempt in 0..10 {
         let start = Instant::now();
         let refused = ours.try_lock("a", TTL).await.unwrap_err();
-        assert!(matches!(&refused, Error::Contended(report) if report.attempts == 1), "{refused}");
+        assert_matches!(&refused, Error::Contended(report) if report.attempts == 1);
         assert!(start.elapsed() < SOON / 2, "`try_lock` waited: {:?}", start.elapsed());
         assert!(theirs.extend(held, TTL).await, "after attempt {attempt}");
     }
@@ -172,7 +173,7 @@ pub(crate) async fn multi_resource_locks_are_all_or_nothing_for_both_clients(
         let held = theirs.lock(&names, TTL).await.expect("the resources are free");
         for overlapping in [["b", "c"], ["c", "a"], ["a", "b"], ["b", "a"]] {
             let refused = ours.try_lock(overlapping, TTL).await.unwrap_err();
-            assert!(matches!(refused, Error::Contended(_)), "{names:?}, {overlapping:?}: {refused}");
+            assert_matches!(refused, Error::Contended(_), "{names:?}, {overlapping:?}");
         }
         assert!(
             harness.wait_for_no_other_value("c", None).await,
@@ -231,7 +232,7 @@ pub(crate) async fn unlocking_an_expired_lock_does_not_affect_the_new_holder(
     assert!(!late.is_valid());
     let value = harness.quorum_value("a");
     assert!(value.is_some());
-    assert!(matches!(late.unlock().await, Err(Error::Lost(_))));
+    assert_matches!(late.unlock().await, Err(Error::Lost(_)));
     assert_eq!(harness.quorum_value("a"), value, "our late unlock removed their key");
     assert!(theirs.extend(held, TTL).await);
     theirs.unlock(held).await;
@@ -386,7 +387,7 @@ async fn acquire_theirs_with_ttl(theirs: &dyn OtherClient, resource: &str, ttl: 
 }
 
 /// A TTL that is long enough that no key expires during a test.
-pub(crate) const TTL: Duration = Duration::from_secs(60);
+pub(crate) const TTL: Duration = Duration::from_mins(1);
 /// A TTL that is short enough for a test to wait until the lock expires.
 const SHORT_TTL: Duration = Duration::from_secs(1);
 /// The allowed difference between a TTL as the servers measure it and as the test measures it.
@@ -394,7 +395,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 /// The time limit for requests and background work that are expected to finish promptly.
 pub(crate) const SOON: Duration = Duration::from_secs(10);
 /// The time limit for acquiring a lock for which many clients compete.
-const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(120);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_mins(2);
 /// The number of competing tasks per implementation.
 const CONTENDERS: u32 = 3;
 /// The number of times that each competing writer acquires the lock.

@@ -111,7 +111,7 @@ fn first_name(path: &str) -> Option<String> {
 
 fn module(path: &Path) -> String {
     let first = path.iter().next().unwrap().to_str().unwrap();
-    first.trim_end_matches(".rs").to_owned()
+    first.trim_suffix(".rs").to_owned()
 }
 
 fn sources(directory: &Path) -> Vec<PathBuf> {

@@ -2,7 +2,7 @@
 //! supervisor by hand, so the order of the exit and the signal does not depend on the machine's speed.
 //! Another test checks the deadline for SIGKILL after a loss.
 
-use std::{ffi::OsString, os::unix::process::CommandExt, pin::pin, process::Stdio};
+use std::{assert_matches, ffi::OsString, os::unix::process::CommandExt, pin::pin, process::Stdio};
 
 use futures_util::FutureExt;
 use redlock_redis_rs::{MemoryBackend, TokioRuntime};
@@ -73,14 +73,14 @@ async fn reaction(options: &str, ending: &str, leftover: Leftover, next_event: i
         Supervisor { arguments, output, monitor, redlock, nodes, names: None, note: None, grace };
     let runtime = TokioRuntime::current();
     let in_memory = Redlock::builder(runtime.clone()).node(MemoryBackend::new(runtime)).build().unwrap();
-    let lock = in_memory.lock("x", Duration::from_secs(600)).await.unwrap().keep_alive();
+    let lock = in_memory.lock("x", Duration::from_mins(10)).await.unwrap().keep_alive();
 
     let (mut running, _worker) = exited_command(ending, leftover).await;
     let mut signals = Signals::listen(&[Signal::TERM, Signal::USR1]).unwrap();
     let (lease, state) = (lock.lease(), WatchState::new());
     let mut check = pin!(supervisor.until_next_check(&mut running, &lease, &mut signals, &state));
     if let Some(result) = check.as_mut().now_or_never() {
-        assert!(matches!(result, (Some(_), None)), "{result:?}");
+        assert_matches!(result, (Some(_), None));
         return Reaction::ReturnsAtOnce;
     }
     next_event.await;

@@ -68,11 +68,11 @@ impl KeyState {
     /// # Examples
     ///
     /// ```
-    /// use std::time::Duration;
+    /// use std::{assert_matches, time::Duration};
     /// use redlock_core::node::KeyState;
     ///
     /// let state = KeyState::held(b"0123456789abcdef", Some(Duration::from_secs(5)));
-    /// assert!(matches!(state, KeyState::Held { holder, .. } if holder == "01234567"));
+    /// assert_matches!(state, KeyState::Held { holder, .. } if holder == "01234567");
     /// ```
     #[must_use]
     pub fn held(value: &[u8], remaining: Option<Duration>) -> Self {

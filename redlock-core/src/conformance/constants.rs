@@ -18,7 +18,7 @@ pub const LATE_SHARE: u32 = 4;
 pub const RECOVERY: Duration = Duration::from_secs(10);
 
 /// The TTL for keys that must not expire during a check. No check runs for this long.
-pub(super) const LONG_TTL: Duration = Duration::from_secs(600);
+pub(super) const LONG_TTL: Duration = Duration::from_mins(10);
 /// The number of times that a check repeats a scenario whose outcome can depend on timing.
 pub(super) const ITERATIONS: usize = 20;
 /// How long a check waits before it concludes that something did not happen, such as a dropped request taking

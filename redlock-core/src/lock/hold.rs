@@ -91,7 +91,7 @@ impl HoldUntil {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::{assert_matches, sync::Arc};
 
     use super::*;
     use crate::{
@@ -141,7 +141,7 @@ mod tests {
         for (min, drift) in [(MAX_TTL, 0.0), (Duration::MAX, 0.01), (s(1), 0.999_999_999_9)] {
             let settings = settings(None, drift);
             let result = limits(min, None).ttl_covering_min_hold(&settings, ttl);
-            assert!(matches!(result, Err(InvalidRequest::TtlTooLong { max: MAX_TTL, .. })), "{result:?}");
+            assert_matches!(result, Err(InvalidRequest::TtlTooLong { max: MAX_TTL, .. }));
         }
     }
 

@@ -9,6 +9,7 @@
 
 use std::{
     cell::Cell,
+    mem::DropGuard,
     ptr,
     sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
 };
@@ -23,7 +24,7 @@ pub(crate) struct Listeners {
 impl Listeners {
     /// Runs `poll`, which polls the closure.
     pub(crate) fn in_closure<T>(&self, poll: impl FnOnce() -> T) -> T {
-        let _restore = Restore(POLLED.replace(self));
+        let _restore = DropGuard::new(POLLED.replace(self), |previous| POLLED.set(previous));
         poll()
     }
 
@@ -61,15 +62,6 @@ impl Listener<'_> {
 impl Drop for Listener<'_> {
     fn drop(&mut self) {
         self.0.waiting.fetch_sub(1, Relaxed);
-    }
-}
-
-/// Restores the previous value of [`POLLED`] after a poll, even if the closure panics.
-struct Restore(*const Listeners);
-
-impl Drop for Restore {
-    fn drop(&mut self) {
-        POLLED.set(self.0);
     }
 }
 

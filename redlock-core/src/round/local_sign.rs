@@ -7,65 +7,57 @@
 //! Such names have the same scope as the loopback interface, leave no files, and vanish with their process.
 //! Other systems have no signs.
 
-#[cfg(target_os = "linux")]
-pub(super) use self::linux::{Sign, shows_another_server};
-#[cfg(not(target_os = "linux"))]
-pub(super) use self::other::{Sign, shows_another_server};
+use crate::backend::local_address::LocalAddress;
 
-#[cfg(target_os = "linux")]
-mod linux {
-    use std::{
-        fs,
-        hash::{BuildHasher as _, RandomState},
-        os::{
-            linux::net::SocketAddrExt as _,
-            unix::net::{SocketAddr, UnixDatagram},
-        },
-    };
+cfg_select! {
+    target_os = "linux" => {
+        use std::{
+            fs,
+            hash::{BuildHasher as _, RandomState},
+            os::{
+                linux::net::SocketAddrExt as _,
+                unix::net::{SocketAddr, UnixDatagram},
+            },
+        };
 
-    use crate::backend::local_address::LocalAddress;
+        /// A posted sign, which disappears when it is dropped.
+        #[derive(Debug)]
+        pub(crate) struct Sign {
+            _socket: UnixDatagram,
+        }
 
-    /// A posted sign, which disappears when it is dropped.
-    #[derive(Debug)]
-    pub(crate) struct Sign {
-        _socket: UnixDatagram,
-    }
+        impl Sign {
+            /// Posts a sign, or returns `None` if the process cannot create the socket.
+            pub(crate) fn post(address: LocalAddress, id: &str) -> Option<Self> {
+                // Several clients know the same server, and each needs a separate name.
+                let name = format!("redlock/{address}/{id}/{:016x}", RandomState::new().hash_one(()));
+                let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name).ok()?).ok()?;
+                Some(Self { _socket: socket })
+            }
+        }
 
-    impl Sign {
-        /// Posts a sign, or returns `None` if the process cannot create the socket.
-        pub(crate) fn post(address: LocalAddress, id: &str) -> Option<Self> {
-            // Several clients know the same server, and each needs a separate name.
-            let name = format!("redlock/{address}/{id}/{:016x}", RandomState::new().hash_one(()));
-            let socket = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name).ok()?).ok()?;
-            Some(Self { _socket: socket })
+        /// Returns whether a sign at `address` names a server other than `id`, or `None` if the signs cannot
+        /// be read.
+        pub(crate) fn shows_another_server(address: LocalAddress, id: &str) -> Option<bool> {
+            // systemd's `ProcSubset=pid` hides `/proc/net`, but not the process's own directory.
+            let (sockets, prefix) = (fs::read("/proc/self/net/unix").ok()?, format!(" @redlock/{address}/"));
+            let sockets = String::from_utf8_lossy(&sockets);
+            let mut signs = sockets.lines().filter_map(|line| line.split_once(&prefix)?.1.rsplit_once('/'));
+            Some(signs.any(|(known, _)| known != id))
         }
     }
+    _ => {
+        #[derive(Debug)]
+        pub(crate) enum Sign {}
 
-    /// Returns whether a sign at `address` names a server other than `id`, or `None` if the signs cannot be
-    /// read.
-    pub(crate) fn shows_another_server(address: LocalAddress, id: &str) -> Option<bool> {
-        // systemd's `ProcSubset=pid` hides `/proc/net`, but not the process's own directory.
-        let (sockets, prefix) = (fs::read("/proc/self/net/unix").ok()?, format!(" @redlock/{address}/"));
-        let sockets = String::from_utf8_lossy(&sockets);
-        let mut signs = sockets.lines().filter_map(|line| line.split_once(&prefix)?.1.rsplit_once('/'));
-        Some(signs.any(|(known, _)| known != id))
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-mod other {
-    use crate::backend::local_address::LocalAddress;
-
-    #[derive(Debug)]
-    pub(crate) enum Sign {}
-
-    impl Sign {
-        pub(crate) fn post(_: LocalAddress, _: &str) -> Option<Self> {
-            None
+        impl Sign {
+            pub(crate) fn post(_: LocalAddress, _: &str) -> Option<Self> {
+                None
+            }
         }
-    }
 
-    pub(crate) fn shows_another_server(_: LocalAddress, _: &str) -> Option<bool> {
-        Some(false)
+        pub(crate) fn shows_another_server(_: LocalAddress, _: &str) -> Option<bool> {
+            Some(false)
+        }
     }
 }

@@ -91,6 +91,8 @@ const EXPIRY_PRECISION: Duration = Duration::from_millis(2);
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -114,7 +116,7 @@ mod tests {
     #[test]
     fn drift_factor_must_be_at_least_zero_and_below_one() {
         for factor in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, -1.0, -f64::MIN_POSITIVE, 1.0, 2.0] {
-            assert!(matches!(Drift::new(factor), Err(ConfigError::InvalidDriftFactor { .. })), "{factor}");
+            assert_matches!(Drift::new(factor), Err(ConfigError::InvalidDriftFactor { .. }), "{factor}");
         }
         assert!(Drift::new(0.0).is_ok());
         assert!(Drift::new(1.0_f64.next_down()).is_ok());
@@ -124,13 +126,13 @@ mod tests {
     fn too_short_and_too_long_ttls_are_rejected() {
         for millis in [0, 1, 2] {
             let ttl = Duration::from_millis(millis);
-            assert!(matches!(Ttl::new(ttl, drift()), Err(InvalidRequest::TtlTooShort { .. })), "{millis}");
+            assert_matches!(Ttl::new(ttl, drift()), Err(InvalidRequest::TtlTooShort { .. }), "{millis}");
         }
         assert!(Ttl::new(Duration::from_micros(2_999), drift()).is_err(), "the TTL rounds down to 2 ms");
         assert!(Ttl::new(Duration::from_millis(3), drift()).is_ok());
         assert!(Ttl::new(MAX_TTL, drift()).is_ok());
         for ttl in [MAX_TTL + Duration::from_nanos(1), Duration::from_millis(u64::MAX), Duration::MAX] {
-            assert!(matches!(Ttl::new(ttl, drift()), Err(InvalidRequest::TtlTooLong { .. })), "{ttl:?}");
+            assert_matches!(Ttl::new(ttl, drift()), Err(InvalidRequest::TtlTooLong { .. }), "{ttl:?}");
         }
     }
 

@@ -179,11 +179,11 @@ impl Default for Fencing {
     }
 }
 
-const DEFAULT_COUNTER_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+const DEFAULT_COUNTER_TTL: Duration = Duration::from_hours(24);
 /// The shortest counter TTL that a user may set. After a counter expires, fencing tokens stay in order only
 /// if every wall clock is wrong by less than half of the counter TTL. Clocks that NTP synchronizes are well
 /// within that limit.
-const MIN_COUNTER_TTL: Duration = Duration::from_secs(60);
+const MIN_COUNTER_TTL: Duration = Duration::from_mins(1);
 
 #[cfg(test)]
 mod tests {

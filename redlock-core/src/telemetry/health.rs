@@ -106,7 +106,7 @@ impl HealthState {
 
 /// The minimum time between two warnings about the same node. Each warning is followed by at most one
 /// recovery line, so a flapping node logs at most two lines per interval.
-const MIN_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const MIN_WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
 #[cfg(test)]
 mod tests {

@@ -4,10 +4,7 @@
 //! example to make a simulation reproducible. [`EntropyRng`] adapts either source to the traits of the `rand`
 //! crate.
 
-use std::{
-    convert::Infallible,
-    sync::{Mutex, PoisonError},
-};
+use std::sync::{Mutex, PoisonError};
 
 use rand::{TryRng, rngs::SysRng};
 
@@ -78,17 +75,17 @@ impl EntropyRng<'_> {
 }
 
 impl TryRng for EntropyRng<'_> {
-    type Error = Infallible;
+    type Error = !;
 
-    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+    fn try_next_u32(&mut self) -> Result<u32, !> {
         Ok(u32::from_le_bytes(self.bytes()))
     }
 
-    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+    fn try_next_u64(&mut self) -> Result<u64, !> {
         Ok(u64::from_le_bytes(self.bytes()))
     }
 
-    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), !> {
         self.fill(bytes);
         Ok(())
     }

@@ -118,7 +118,7 @@ fn tokio() -> Arc<dyn Runtime> {
 /// Watches the space-separated keys in `name` for up to 60 s.
 async fn watch(watcher: &Arc<Watcher>, name: &str) -> Result<(), BackendErrorKind> {
     let names: Resources = name.split(' ').collect();
-    let watched = watcher.watch(&tokio(), Watch::new(&names, Duration::from_secs(60))).await;
+    let watched = watcher.watch(&tokio(), Watch::new(&names, Duration::from_mins(1))).await;
     watched.map_err(|error| error.kind())
 }
 
@@ -308,7 +308,7 @@ async fn watches_fail_when_the_runtime_drops_the_connection_task() {
     let watcher = server.watcher(None);
     let idle_runtime = Arc::new(IdleRuntime::default());
     let names = Resources::from("a");
-    let request = Watch::new(&names, Duration::from_secs(60));
+    let request = Watch::new(&names, Duration::from_mins(1));
     let stalled_runtime: Arc<dyn Runtime> = idle_runtime.clone();
     let mut first = pin!(watcher.watch(&stalled_runtime, request));
     let is_pending = poll_fn(|cx| Poll::Ready(first.as_mut().poll(cx).is_pending())).await;

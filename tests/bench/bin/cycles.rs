@@ -8,7 +8,7 @@ use std::{env, error::Error, time::Duration};
 use tokio::task::JoinSet;
 
 const TASKS: usize = 64;
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 /// Takes the number of locks for each task, followed by the URLs of the servers.
 #[tokio::main(flavor = "current_thread")]
@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let mut arguments = env::args().skip(1);
     let locks_per_task: usize = arguments.next().ok_or("usage: cycles LOCKS_PER_TASK URL...")?.parse()?;
     // A profiler slows the program down, which must not make requests time out.
-    let redlock = redlock_redis_rs::builder(arguments)?.node_timeout(Duration::from_secs(60)).build()?;
+    let redlock = redlock_redis_rs::builder(arguments)?.node_timeout(Duration::from_mins(1)).build()?;
     let mut tasks = JoinSet::new();
     for task in 0..TASKS {
         let (redlock, name) = (redlock.clone(), format!("task:{task}"));

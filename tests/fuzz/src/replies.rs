@@ -191,4 +191,4 @@ thread_local! {
 /// The stamp of a server that forbids `INFO` in scripts.
 const STAMP: &str = "refused:mock";
 /// The request timeout, which never expires because the mock connections reply immediately.
-const TIMEOUT: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_mins(10);

@@ -211,4 +211,4 @@ impl Client {
 const CALM: Duration = Duration::from_secs(10);
 /// The longest time to wait for every worker to acquire a lock after the last fault. The limit is generous,
 /// because the workers' requests can keep timing out on a busy machine.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(3);

@@ -106,10 +106,10 @@ fn path(folder: &Path, worker: usize) -> PathBuf {
 /// Returns the time since boot, including any time that the machine was suspended. Unlike an `Instant`, this
 /// value can be compared between processes.
 pub(crate) fn now() -> Duration {
-    #[cfg(target_os = "linux")]
-    let now = clock_gettime(ClockId::Boottime);
-    // The chaos test runs only on Linux, but this crate must also compile for the portable tests.
-    #[cfg(not(target_os = "linux"))]
-    let now = clock_gettime(ClockId::Monotonic);
+    let now = clock_gettime(cfg_select! {
+        target_os = "linux" => ClockId::Boottime,
+        // The chaos test runs only on Linux, but this crate must also compile for the portable tests.
+        _ => ClockId::Monotonic,
+    });
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
 }

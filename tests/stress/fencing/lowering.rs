@@ -173,4 +173,4 @@ impl LockBackend for Gate {
 }
 
 const RESOURCE: &[&str] = &["x"];
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);

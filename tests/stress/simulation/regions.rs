@@ -74,7 +74,7 @@ impl Regions {
             let start = runtime.sleep(rng.random_range(Duration::ZERO..self.start_within));
             async move {
                 start.await;
-                redlock.try_lock("job", TTL).min_hold(Duration::from_secs(600)).await
+                redlock.try_lock("job", TTL).min_hold(Duration::from_mins(10)).await
             }
         });
         let results = sim.run(join_all(calls.collect::<Vec<_>>()));

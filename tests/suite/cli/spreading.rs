@@ -35,7 +35,7 @@ fn job_gets_its_third_key_and_survives_an_empty_restart(#[case] options: &str) {
     let token = servers[0].get("x").unwrap();
     assert!(soon(|| servers[2].get("x").as_ref() == Some(&token)), "{}", first.err());
     let [old, new] = [0, 2].map(|server| servers[server].ttl("x").unwrap());
-    assert!(old.abs_diff(new) < Duration::from_secs(60), "{old:?}, {new:?}");
+    assert!(old.abs_diff(new) < Duration::from_mins(1), "{old:?}, {new:?}");
 
     servers[0].restart_empty();
     let second = CommandLine::new(&servers, "run --ttl 1h --no-wait x -- echo ran").finish();

@@ -74,9 +74,7 @@ pub(super) async fn run(backend: Defective, request: AnyRequest, mistake: Mistak
         ) => {
             rows.retain(|row| request.names.iter().all(|name| name != row));
         }
-        (Mistake::CachesOwnership, Verb::Acquire, Ok(Reply::Yes))
-            if request.ttl > Duration::from_secs(60) =>
-        {
+        (Mistake::CachesOwnership, Verb::Acquire, Ok(Reply::Yes)) if request.ttl > Duration::from_mins(1) => {
             rows.push_back(cache_entry(&backend, &request));
         }
         (Mistake::CachesOwnership, Verb::Release | Verb::Replace | Verb::Shorten, _) => {

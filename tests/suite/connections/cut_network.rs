@@ -19,7 +19,7 @@ use redlock_tests::{
 /// `TCP_USER_TIMEOUT` of 2.5 s, after which the kernel discards data that it could not deliver.
 const PARTITION_DURATION: Duration = Duration::from_secs(5);
 /// A TTL that far outlasts the test, so that a stale key cannot expire before the test finds it.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time limit for acquiring a lock, and for reconnecting to a server after the partition heals.

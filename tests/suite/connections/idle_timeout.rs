@@ -7,7 +7,7 @@ use redlock_tests::harness::{adapter::Adapter, proxy::Proxy, s, server::Server};
 use rstest::rstest;
 
 const ROUND_TRIP: Duration = Duration::from_millis(100);
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 /// Returns whether a single attempt can reconnect and acquire a lock within this many round trips.
 async fn can_reconnect_within(adapter: Adapter, round_trips: u32, measurements: usize) -> bool {

@@ -3,7 +3,7 @@
 //! redis-rs and once with fred.
 
 use std::{
-    fs,
+    assert_matches, fs,
     os::fd::OwnedFd,
     sync::{Arc, mpsc::channel},
     time::{Duration, Instant},
@@ -56,7 +56,7 @@ async fn open_function_builds_a_lock_manager_only_from_a_valid_list_of_urls(
     let error = open("redis://a,redis://me:sec/ret@b").unwrap_err();
     assert!(error.to_string().starts_with("URL 2: invalid URL: the URL contains a character"), "{error}");
     let twice = open("redis://a,redis://a").unwrap_err();
-    assert!(matches!(twice, ConfigError::DuplicateNode { .. }), "{twice}");
+    assert_matches!(twice, ConfigError::DuplicateNode { .. });
 }
 
 #[rstest]
@@ -106,7 +106,7 @@ async fn server_that_is_initially_down_is_used_once_it_starts(#[values(RedisRs, 
     for _ in 0..2 {
         let start = Instant::now();
         let failed = redlock.try_lock("a", TTL).await.unwrap_err();
-        assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+        assert_matches!(failed, Error::NoQuorum(_));
         assert!(
             failed.to_string().contains("onnection") && failed.to_string().contains("efused"),
             "{failed}"

@@ -3,6 +3,7 @@
 //! test covers both redis-rs and fred.
 
 use std::{
+    assert_matches,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -403,7 +404,7 @@ async fn unlock_is_unconfirmed_if_the_same_server_finds_no_keys_after_a_lost_rep
         let lock = redlock.lock("a", TTL).await.unwrap();
         proxy.drop_replies("DEL", 1, AfterDrop::Cut);
         let error = unconfirmed(lock.unlock().await);
-        assert!(matches!(error, Error::NoQuorum(_)), "{adapter:?}: {error}");
+        assert_matches!(error, Error::NoQuorum(_), "{adapter:?}");
         assert!(error.to_string().contains("the keys were gone after reconnecting"), "{adapter:?}: {error}");
     }
 }

@@ -3,7 +3,7 @@
 //! rotation.
 
 use std::{
-    slice,
+    assert_matches, slice,
     sync::{Arc, Mutex},
 };
 
@@ -100,7 +100,7 @@ async fn connection_manager_recovers_after_an_outage() {
     servers[0].kill();
     for _ in 0..3 {
         let failed = redlock.try_lock("a", TTL).await.unwrap_err();
-        assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+        assert_matches!(failed, Error::NoQuorum(_));
     }
     servers[0].restart();
     let lock = redlock.lock("a", TTL).retry_count(2).await.unwrap();

@@ -22,7 +22,7 @@ use crate::{
     connections::requests::{SOON, proxy_to},
 };
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 async fn acquire(node: &dyn LockBackend) -> Result<Vote, BackendError> {
     let token: Token = "00112233445566778899aabbccddeeff".parse().expect("a token");

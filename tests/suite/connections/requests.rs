@@ -3,6 +3,7 @@
 //! check that basic locking works.
 
 use std::{
+    assert_matches,
     error::Error as StdError,
     slice, thread,
     time::{Duration, Instant},
@@ -18,7 +19,7 @@ use redlock_tests::{
     harness::server::{Server, eventually, everywhere},
 };
 
-pub(crate) const TTL: Duration = Duration::from_secs(60);
+pub(crate) const TTL: Duration = Duration::from_mins(1);
 /// The time limit for requests and background work that are expected to finish promptly.
 pub(crate) const SOON: Duration = Duration::from_secs(10);
 /// A generous upper bound on how long a busy machine can delay a request that should end within 100 ms.
@@ -68,7 +69,7 @@ pub(crate) async fn assert_locking_works(redlock: &Redlock, servers: &[Server]) 
     let token = lock.token().as_str().to_owned();
     assert!(eventually(SOON, || everywhere(servers, "a", Some(&token))).await);
     let refused = redlock.try_lock("a", TTL).await.expect_err("the lock is already held");
-    assert!(matches!(refused, Error::Contended(_)), "{refused}");
+    assert_matches!(refused, Error::Contended(_));
     lock.extend(2 * TTL).await.expect("all nodes are healthy");
     assert_eq!(lock.unlock().await.expect("all nodes are healthy"), UnlockOutcome::Released);
     assert!(eventually(SOON, || everywhere(servers, "a", None)).await);

@@ -3,6 +3,7 @@
 //! check that the duplicates do no harm.
 
 use std::{
+    assert_matches,
     future::IntoFuture,
     time::{Duration, Instant},
 };
@@ -24,7 +25,7 @@ use redlock_tests::{
 };
 use rstest::rstest;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 /// A node timeout that outlasts all retries of the Cluster client. That client backs off longer before each
 /// retry, which can add up to more than 10 s on a slow machine.
@@ -146,7 +147,7 @@ async fn acquire_resent_by_a_cluster_client_succeeds_without_extending_the_ttl(
     drop_next_reply(owner, "PEXPIRE");
     lock.extend(2 * TTL).await.expect("the resent extension should succeed");
     drop_next_reply(owner, "DEL");
-    assert!(matches!(lock.unlock().await, Err(Error::Lost(_))), "the resent release should find no key");
+    assert_matches!(lock.unlock().await, Err(Error::Lost(_)), "the resent release should find no key");
     assert_eq!(
         (dropped_replies(owner), sent(owner, "EVAL")),
         (3, before + 6),

@@ -3,6 +3,7 @@
 //! server or disrupt a proxy in front of it, and then count the keys and the commands that were sent.
 
 use std::{
+    assert_matches,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -129,7 +130,7 @@ async fn stalled_connection_times_out_and_leaves_no_stale_keys(#[values(RedisRs,
         let attempts = batch.map(|number| redlock.try_lock(format!("key {number}"), TTL).into_future());
         for attempt in join_all(attempts).await {
             let failed = attempt.unwrap_err();
-            assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+            assert_matches!(failed, Error::NoQuorum(_));
             assert!(failed.to_string().contains("no answer within 800 ms"), "{failed}");
         }
     }

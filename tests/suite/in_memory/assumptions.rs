@@ -2,6 +2,8 @@
 //! violate one assumption on purpose, and assert that two clients then hold the same lock. These tests
 //! document the limits of the algorithm, so the lack of mutual exclusion is the expected result.
 
+use std::assert_matches;
+
 use redlock_core::{BackendErrorKind, Error, MemoryBackend, Redlock};
 use redlock_tests::harness::{Harness, s};
 
@@ -51,7 +53,7 @@ fn client_in_a_paused_vm_considers_its_expired_lock_valid_until_it_tries_extendi
         let second = harness.redlock().try_lock("x", s(10)).await.unwrap();
         assert!(first.is_valid() && second.is_valid());
         let extended = first.extend(s(10)).await;
-        assert!(matches!(extended, Err(Error::Lost(_))), "{extended:?}");
+        assert_matches!(extended, Err(Error::Lost(_)));
         assert!(!first.is_valid() && second.is_valid());
     });
 }

@@ -3,6 +3,7 @@
 //! time or the number of requests that each node has received.
 
 use std::{
+    assert_matches,
     future::{IntoFuture as _, pending},
     time::Duration,
 };
@@ -25,7 +26,7 @@ fn failed_acquire_removes_its_keys_from_reachable_nodes_before_returning() {
             node.set("x", "other", s(60));
         }
         let error = harness.redlock().try_lock("x", s(10)).await.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert_matches!(error, Error::Contended(_));
         assert_eq!(harness.nodes[0].get("x"), None);
     });
 }
@@ -36,7 +37,7 @@ fn node_timeout_is_capped_at_the_lock_validity() {
         harness.nodes.iter().for_each(|node| node.stop());
         let redlock = harness.builder().node_timeout(s(60)).build().unwrap();
         let (error, took) = harness.timed(redlock.try_lock("x", s(1))).await;
-        assert!(matches!(error, Err(Error::NoQuorum(_))), "{error:?}");
+        assert_matches!(error, Err(Error::NoQuorum(_)));
         assert!(took <= ms(988), "{took:?}");
     });
 }
@@ -159,7 +160,7 @@ fn call_to_unresponsive_servers_ends_within_the_documented_bound() {
                         let redlock = harness.redlock_over(|_| Unresponsive { has_connected });
                         let (result, took) = harness.timed(request(&redlock, ttl).retry_count(retries)).await;
                         let case = format!("{kind}, connected: {has_connected}, {ttl:?}, {retries} retries");
-                        assert!(matches!(result, Err(Error::NoQuorum(_))), "{case}: {result:?}");
+                        assert_matches!(result, Err(Error::NoQuorum(_)), "{case}");
                         let bound = (retries + 2) * node_timeout + retries * longest_delay;
                         assert!(took <= bound, "{case}: {took:?} exceeds {bound:?}");
                     }
@@ -179,7 +180,7 @@ fn call_to_unresponsive_servers_ends_within_its_acquire_timeout() {
                     let (result, took) =
                         harness.timed(request(&redlock, s(10)).acquire_timeout(timeout)).await;
                     let case = format!("{kind}, connected: {has_connected}, {timeout:?}");
-                    assert!(matches!(result, Err(Error::NoQuorum(_))), "{case}: {result:?}");
+                    assert_matches!(result, Err(Error::NoQuorum(_)), "{case}");
                     // A timeout below 50 ms counts as 50 ms.
                     assert!(took <= timeout.max(ms(50)), "{case}: {took:?}");
                 }

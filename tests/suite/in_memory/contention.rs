@@ -26,7 +26,7 @@ use redlock_tests::{
     harness::{Harness, ms, s},
 };
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The one-way network latency between a manager and a node.
 const ONE_WAY: Duration = Duration::from_micros(100);
 

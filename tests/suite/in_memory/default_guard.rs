@@ -2,6 +2,7 @@
 //! locks. The last tests cover the errors while too few servers may vote.
 
 use std::{
+    assert_matches,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -51,7 +52,7 @@ fn restarted_servers_grant_no_kind_of_lock_until_the_ttl_has_passed() {
             for pause in [0, 9_999] {
                 harness.sleep(pause).await;
                 let error = try_kind(&second, kind).await.unwrap_err();
-                assert!(matches!(error, Error::NoQuorum(_)), "kind {kind}: {error}");
+                assert_matches!(error, Error::NoQuorum(_), "kind {kind}");
             }
             harness.sleep(1).await;
             assert!(!first.is_valid() && try_kind(&second, kind).await.is_ok(), "kind {kind}");
@@ -121,7 +122,7 @@ fn trusted_servers_vote_at_once_after_an_empty_restart() {
         assert!(redlock.try_lock("y", TTL).await.is_ok());
         assert!(trusting().build().unwrap().try_lock("x", TTL).await.is_ok() && first.is_valid());
         let conflict = trusting().max_ttl(TTL).build().unwrap_err();
-        assert!(matches!(conflict, ConfigError::ConflictingRestartOptions), "{conflict}");
+        assert_matches!(conflict, ConfigError::ConflictingRestartOptions);
     });
 }
 
@@ -131,7 +132,7 @@ fn known_node_has_no_vote_until_its_new_server_is_identified() {
         let is_identified = Arc::new(AtomicBool::new(true));
         let second = harness.redlock_over(|node| LateIdentity::new(node, &is_identified));
         let _first = harness.redlock().lock("x", TTL).await.unwrap();
-        assert!(matches!(second.try_lock("x", TTL).await, Err(Error::Contended(_))));
+        assert_matches!(second.try_lock("x", TTL).await, Err(Error::Contended(_)));
         harness.sleep(100).await;
 
         harness.nodes[0].shut_down();
@@ -201,7 +202,7 @@ fn competitors_do_not_take_each_other_for_a_holder_while_too_few_servers_may_vot
                 try_kind(redlock, kind).await
             });
             for result in join_all(calls).await {
-                assert!(matches!(result, Err(Error::NoQuorum(_))), "{restarted}, {kind}: {result:?}");
+                assert_matches!(result, Err(Error::NoQuorum(_)), "{restarted}, {kind}");
             }
         });
     }
@@ -233,7 +234,7 @@ fn pool_is_not_contended_if_only_waiting_servers_show_a_holder_of_one_name() {
         harness.nodes[1..].iter().for_each(|node| node.set("y", "competitor", s(60)));
         for _ in 0..10 {
             let error = redlock.lock_any(["x", "y"], TTL).retry_count(0).await.unwrap_err();
-            assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+            assert_matches!(error, Error::NoQuorum(_));
         }
     });
 }

@@ -2,6 +2,8 @@
 //! to it. Otherwise a server that is listed twice could form a quorum of three nodes by itself. The tests
 //! list clones of the same in-memory server under different names.
 
+use std::assert_matches;
+
 use redlock_core::{BackendErrorKind, Error, NodeOutcome, Redlock};
 use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s};
 
@@ -20,7 +22,7 @@ fn server_listed_twice_cannot_form_a_quorum_alone() {
     Harness::new(2).test(async |harness| {
         harness.nodes[1].shut_down();
         let error = redlock_with_servers(harness, &[0, 0, 1]).lock("a", s(10)).await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        assert_matches!(error, Error::NoQuorum(_));
         let reason = "way 1: rejected: the same server as way 0, which has already voted";
         assert!(error.to_string().contains(reason), "{error}");
         harness.assert_free("a");
@@ -64,7 +66,7 @@ fn extension_and_transfer_count_a_duplicate_server_once() {
         let parts = lock.into_parts();
         harness.nodes[1].shut_down();
         let error = redlock.from_parts(&parts).await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        assert_matches!(error, Error::NoQuorum(_));
         assert!(error.to_string().contains("the same server as"), "{error}");
     });
 }
@@ -90,7 +92,7 @@ fn grant_from_a_server_listed_twice_counts_if_its_first_reply_was_a_refusal() {
         // arrives.
         harness.nodes[0].set("a", "other", ms(1));
         let lock = redlock_with_slow_duplicate(harness).try_lock("a", s(10)).await.unwrap();
-        assert!(matches!(lock.replies()[1].outcome, NodeOutcome::Refused), "{:?}", lock.replies());
+        assert_matches!(lock.replies()[1].outcome, NodeOutcome::Refused, "{:?}", lock.replies());
     });
 }
 

@@ -4,6 +4,7 @@
 //! Work that blocks its thread is imitated by a stall, which advances the clock without running any task.
 
 use std::{
+    assert_matches,
     cell::{Cell, RefCell},
     future::{pending, poll_fn},
     panic::AssertUnwindSafe,
@@ -17,7 +18,7 @@ use redlock_tests::harness::{Harness, ms, s};
 use rstest::rstest;
 
 const OUTER_TTL: Duration = Duration::from_secs(1);
-const ITEM_TTL: Duration = Duration::from_secs(60);
+const ITEM_TTL: Duration = Duration::from_mins(1);
 /// The number of items in a batch. With more than 30 futures, `join_all` would poll only the woken ones.
 const ITEMS: usize = 30;
 /// How long the work of one item blocks the thread. The outer lock expires after 20 items.
@@ -108,7 +109,7 @@ fn no_item_of_a_batch_begins_after_the_loss(
             let result = job.max_hold(OUTER_TTL).await;
 
             assert_eq!((in_time.get(), late.get()), (20, 0), "{call:?}");
-            assert!(matches!(result, Err(Error::Lost(_))), "{call:?}: {result:?}");
+            assert_matches!(result, Err(Error::Lost(_)), "{call:?}");
         });
     }
 }
@@ -241,7 +242,7 @@ fn cancelled_acquisitions_leave_no_key_even_with_min_hold() {
 
             let job = redlock.using("outer", OUTER_TTL, |_| join_all(names.iter().map(item)));
             let result = job.max_hold(OUTER_TTL).await;
-            assert!(matches!(result, Err(Error::Lost(_))), "kind {number}: {result:?}");
+            assert_matches!(result, Err(Error::Lost(_)), "kind {number}");
             redlock.idle().await;
 
             let done = done.take();
@@ -264,7 +265,7 @@ fn transfer_that_never_started_leaves_its_parts_usable() {
             redlock.from_parts(&parts).await
         });
         let result = job.await;
-        assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Lost(_)));
         redlock.idle().await;
 
         assert_eq!(harness.holding("item:0", parts.token.as_str()), 3);

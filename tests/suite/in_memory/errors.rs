@@ -1,7 +1,7 @@
 //! Tests the contents of errors. An error must report how many attempts the call made. It must never show a
 //! whole lock token, because any reader of the logs could use that token to release the lock.
 
-use std::io;
+use std::{assert_matches, io};
 
 use redlock_core::{
     BackendError, BackendErrorKind, Error, LockBackend, LockParts, MemoryBackend, Token, async_trait,
@@ -108,7 +108,7 @@ fn error_reports_the_number_of_attempts_of_the_failed_call() {
         assert_eq!(attempts(&lock.extend(s(1)).await.unwrap_err()), 1, "an extension that timed out");
         harness.sleep(1_000).await;
         let expired = lock.extend(s(1)).await.unwrap_err();
-        assert!(matches!(expired, Error::Lost(_)), "{expired}");
+        assert_matches!(expired, Error::Lost(_));
         assert_eq!(
             (attempts(&expired), outcome_codes(&expired).as_str()),
             (1, "xxx"),
@@ -121,7 +121,7 @@ fn error_reports_the_number_of_attempts_of_the_failed_call() {
             std::future::pending::<()>().await;
         });
         let lost = lost.await.unwrap_err();
-        assert!(matches!(lost, Error::Lost(_)), "{lost}");
+        assert_matches!(lost, Error::Lost(_));
         assert_eq!(attempts(&lost), 1, "the last background extension");
     });
 }

@@ -3,6 +3,7 @@
 //! Most tests stall the whole simulation for longer than the TTL, as SIGSTOP or a suspended machine would.
 
 use std::{
+    assert_matches,
     cell::{Cell, RefCell},
     future::{pending, poll_fn, ready},
     pin::pin,
@@ -98,7 +99,7 @@ fn closure_is_not_called_if_the_lock_expires_right_after_it_was_acquired() {
         let was_called = Cell::new(false);
         let result = redlock.using("x", TTL, |_| ready(was_called.replace(true))).await;
         assert!(!was_called.get());
-        assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Lost(_)));
     });
 }
 
@@ -136,7 +137,7 @@ fn closure_does_not_resume_if_only_a_nested_closure_waits_for_the_loss() {
         let job = redlock.using("outer", TTL, async |outer| {
             drop(redlock.using("inner", TTL, async |_| outer.lost().await).await);
         });
-        assert!(matches!(with_stall(harness, job).await, Err(Error::Lost(_))));
+        assert_matches!(with_stall(harness, job).await, Err(Error::Lost(_)));
     });
 }
 
@@ -156,7 +157,7 @@ fn closure_that_waits_for_the_loss_gets_only_one_more_poll() {
             })
             .await;
         });
-        assert!(matches!(with_stall(harness, job).await, Err(Error::Lost(_))));
+        assert_matches!(with_stall(harness, job).await, Err(Error::Lost(_)));
         assert_eq!(late_polls.get(), 1);
     });
 }
@@ -168,7 +169,7 @@ fn closure_does_not_resume_if_it_has_stopped_waiting_for_the_loss() {
             assert!(harness.cancel_after(ms(10), lease.lost()).await.is_none());
             harness.sleep(100).await;
         });
-        assert!(matches!(with_stall(harness, job).await, Err(Error::Lost(_))));
+        assert_matches!(with_stall(harness, job).await, Err(Error::Lost(_)));
     });
 }
 
@@ -184,7 +185,7 @@ fn closure_does_not_resume_if_only_another_task_waits_for_the_loss() {
                 harness.runtime.spawn(watcher);
                 harness.sleep(100).await;
             });
-            assert!(matches!(with_stall(harness, job).await, Err(Error::Lost(_))), "{is_polled_first}");
+            assert_matches!(with_stall(harness, job).await, Err(Error::Lost(_)), "{is_polled_first}");
         });
     }
 }
@@ -199,7 +200,7 @@ fn closure_does_not_resume_if_only_its_caller_waits_for_the_loss() {
         });
         let watcher = async { shared.take().unwrap().lost().await };
         let (result, ()) = with_stall(harness, join(job.into_future(), watcher)).await;
-        assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Lost(_)));
     });
 }
 
@@ -256,7 +257,7 @@ fn unlock_is_not_reported_as_released_after_another_client_held_the_lock() {
         // A delayed request of the first client now writes its key on C.
         c.set("x", token, TTL);
 
-        assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
         harness.assert_free("x");
     });
 }
@@ -266,7 +267,7 @@ fn unlock_after_max_hold_reports_the_loss_and_removes_the_keys() {
     Harness::new(3).test(async |harness| {
         let lock = harness.redlock().lock("x", s(60)).max_hold(TTL).await.unwrap();
         harness.sleep(2_000).await;
-        assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
         harness.assert_free("x");
     });
 }
@@ -299,7 +300,7 @@ fn stalled_call_does_not_acquire_the_lock_after_its_timeout() {
             let redlock = harness.redlock();
             let calls = [(); 2].map(|()| kind(&redlock).acquire_timeout(ms(500)).into_future());
             for result in with_stall(harness, join_all(calls)).await {
-                assert!(matches!(result, Err(Error::Contended(_))), "kind {number}: {result:?}");
+                assert_matches!(result, Err(Error::Contended(_)), "kind {number}");
             }
         });
     }

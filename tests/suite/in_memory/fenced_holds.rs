@@ -3,7 +3,7 @@
 //! token, and that invalid requests fail before anything is sent. The tests of acquiring a fencing token, and
 //! the shared helpers, are in `fencing.rs`.
 
-use std::num::NonZeroU64;
+use std::{assert_matches, num::NonZeroU64};
 
 use redlock_core::{ConfigError, Error, InvalidRequest, LockParts, Redlock, UnlockOutcome};
 use redlock_tests::harness::{Harness, MinimalBackend, ms, outcome_codes, s};
@@ -60,7 +60,7 @@ fn extension_succeeds_even_if_counters_exceed_the_fencing_token() {
         assert_eq!(counters(harness, "x"), [Some(AHEAD), Some(AHEAD), fence]);
         assert!(harness.nodes.iter().all(|node| node.ttl("x").unwrap() > s(19)));
         harness.nodes.iter().for_each(|node| node.remove("x"));
-        assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
+        assert_matches!(lock.extend(s(10)).await, Err(Error::Lost(_)));
     });
 }
 
@@ -106,11 +106,11 @@ fn transferred_lock_is_rejected_if_its_fencing_token_is_too_large_or_unsupported
             parts.fence = Some(non_zero(fence));
             let error = harness.redlock().from_parts(&parts).await.unwrap_err();
             let expected = InvalidRequest::FenceTooHigh { fence: non_zero(fence), max };
-            assert!(matches!(&error, Error::InvalidRequest(invalid) if *invalid == expected), "{error}");
+            assert_matches!(&error, Error::InvalidRequest(invalid) if *invalid == expected);
         }
         parts.fence = Some(non_zero(1));
         let error = harness.redlock_over(MinimalBackend).from_parts(&parts).await.unwrap_err();
-        assert!(matches!(error, Error::InvalidRequest(InvalidRequest::FencingUnsupported { .. })), "{error}");
+        assert_matches!(error, Error::InvalidRequest(InvalidRequest::FencingUnsupported { .. }));
         assert_eq!(harness.requests(), requests, "invalid parts must cause no request");
         assert!(harness.redlock().from_parts(&parts).await.is_ok(), "the parts must still be usable");
     });
@@ -123,11 +123,11 @@ fn fencing_on_an_unsupported_backend_fails_before_any_request() {
         let builder =
             || builder().node(MinimalBackend(harness.nodes[1].clone())).node(harness.nodes[2].clone());
         let error = builder().fenced().build().unwrap_err();
-        assert!(matches!(&error, ConfigError::FencingUnsupported { node } if node == "node 1"), "{error}");
+        assert_matches!(&error, ConfigError::FencingUnsupported { node } if node == "node 1");
         let redlock = builder().build().unwrap();
         let error = redlock.lock("x", s(10)).fenced().await.unwrap_err();
         let expected = InvalidRequest::FencingUnsupported { node: "node 1".to_owned() };
-        assert!(matches!(&error, Error::InvalidRequest(invalid) if *invalid == expected), "{error}");
+        assert_matches!(&error, Error::InvalidRequest(invalid) if *invalid == expected);
         assert_eq!(harness.requests(), [0, 0, 0]);
         redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap();
     });
@@ -157,7 +157,7 @@ fn server_listed_twice_counts_once_towards_the_fencing_quorum() {
         };
         let (lock, ()) = tokio::join!(redlock.lock("x", s(10)).retry_count(0), overwriting);
         let error = lock.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert_matches!(error, Error::Contended(_));
         assert_eq!(outcome_codes(&error), "grx");
         harness.sleep(100).await;
         assert_eq!(harness.nodes[0].get("x"), None);

@@ -4,7 +4,7 @@
 //! value in a second round trip. Most tests preset the counters to choose between the two cases, and many
 //! inject a fault between the round trips.
 
-use std::{num::NonZeroU64, time::Duration};
+use std::{assert_matches, num::NonZeroU64, time::Duration};
 
 use redlock_core::{Error, MemoryBackend, NodeOutcome, Redlock, Runtime};
 use redlock_tests::harness::{Harness, ms, outcome_codes, s};
@@ -122,7 +122,7 @@ fn fenced_lock_does_not_wait_for_nodes_beyond_the_quorum() {
             harness.nodes[2].stop();
             let lock = fenced(harness).lock("x", s(10)).await.unwrap();
             assert_eq!(lock.took(), ms(trips), "{next:?}");
-            assert!(matches!(lock.replies()[2].outcome, NodeOutcome::Pending), "{next:?}");
+            assert_matches!(lock.replies()[2].outcome, NodeOutcome::Pending, "{next:?}");
         });
     }
 }
@@ -158,7 +158,7 @@ fn slow_node_completes_the_quorum_when_another_fails_before_counters_are_synchro
         let lock = lock.unwrap();
         assert_eq!((lock.fence(), lock.attempts()), (Some(non_zero(AHEAD + 20)), 1));
         assert_eq!(counters(harness, "x"), [Some(AHEAD + 20); 3]);
-        assert!(matches!(lock.replies()[1].outcome, NodeOutcome::Failed(_)), "{:?}", lock.replies());
+        assert_matches!(lock.replies()[1].outcome, NodeOutcome::Failed(_), "{:?}", lock.replies());
         assert_eq!(lock.replies()[1].fence, None);
     });
 }
@@ -194,7 +194,7 @@ fn server_that_restarts_before_counters_are_synchronized_loses_its_vote_when_max
     };
     assert_eq!(outcome(false).unwrap(), Some(non_zero(AHEAD + 20)));
     let error = outcome(true).unwrap_err();
-    assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+    assert_matches!(error, Error::NoQuorum(_));
     assert_eq!(outcome_codes(&error), "xgx", "{error}");
     assert!(error.to_string().contains("may have lost earlier locks"), "{error}");
 }
@@ -286,7 +286,7 @@ fn synchronizing_counters_stops_at_the_acquire_timeout() {
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(60)));
         let request = harness.redlock().lock("x", s(10)).fenced().retry_count(0).acquire_timeout(ms(100));
         let (lock, took) = harness.timed(request).await;
-        assert!(matches!(lock, Err(Error::NoQuorum(_))), "{lock:?}");
+        assert_matches!(lock, Err(Error::NoQuorum(_)));
         assert_eq!(took, ms(100));
         harness.sleep(1_000).await;
         harness.assert_free("x");
@@ -337,7 +337,7 @@ fn larger_fence_quorum_keeps_tokens_increasing_after_counter_loss() {
         harness.nodes[0].shut_down();
         harness.nodes[1].shut_down();
         let error = redlock(0).lock("x", s(10)).retry_count(0).await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "three of five are too few: {error}");
+        assert_matches!(error, Error::NoQuorum(_), "three of five are too few");
         assert_eq!(outcome_codes(&error), "xxggg");
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         lock.extend(s(20)).await.unwrap();
@@ -404,7 +404,7 @@ fn fencing_tokens_increase_across_overlapping_resource_sets() {
 #[test]
 fn fencing_counters_expire_after_a_day_without_use() {
     Harness::new(3).test(async |harness| {
-        let day = Duration::from_secs(86_400);
+        let day = Duration::from_hours(24);
         let lock = fenced(harness).lock("x", s(10)).await.unwrap();
         let fence = lock.fence();
         lock.unlock().await.unwrap();

@@ -1,6 +1,6 @@
 //! Tests the first program of docs/guide.md, which must fail if its work outlasts the lock.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_core::{Error, Redlock};
 use redlock_tests::harness::Harness;
@@ -42,6 +42,6 @@ fn first_program_succeeds_if_the_work_ends_within_the_ttl() {
 fn first_program_returns_lost_if_the_work_outlasts_the_ttl() {
     Harness::new(3).test(async |harness| {
         let result = first_program(&harness.redlock(), async || harness.sleep(11_000).await).await;
-        assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Lost(_)));
     });
 }

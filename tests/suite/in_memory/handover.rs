@@ -2,6 +2,8 @@
 //! `from_parts`, which replaces the sender's lock token on the nodes with a new token. At most one receiver
 //! may get the lock, even if the parts are delivered twice or if requests arrive late or out of order.
 
+use std::assert_matches;
+
 use redlock_core::{BackendErrorKind, Error, LockBackend as _, LockParts, Redlock, UnlockOutcome};
 use redlock_tests::harness::{Harness, MinimalBackend, ms, s, unconfirmed};
 
@@ -23,7 +25,7 @@ fn exported_lock_can_be_imported_only_once() {
         let parts = harness.redlock().lock("x", s(10)).await.unwrap().into_parts();
         let first = harness.redlock().from_parts(&parts).await.unwrap();
         let second = harness.redlock().from_parts(&parts).await.unwrap_err();
-        assert!(matches!(second, Error::Lost(_)), "{second}");
+        assert_matches!(second, Error::Lost(_));
         assert!(first.is_valid());
         assert_eq!(first.unlock().await.unwrap(), UnlockOutcome::Released);
     });
@@ -59,9 +61,9 @@ fn importing_a_lock_again_after_a_failed_unlock_does_not_break_mutual_exclusion(
         let lock = first.from_parts(&parts).await.unwrap();
         // The release fails on every node, so the client retries it in the background.
         harness.nodes.iter().for_each(|node| node.fail_next(1, BackendErrorKind::Indeterminate));
-        assert!(matches!(unconfirmed(lock.unlock().await), Error::NoQuorum(_)));
+        assert_matches!(unconfirmed(lock.unlock().await), Error::NoQuorum(_));
         let again = second.from_parts(&parts).await;
-        assert!(matches!(again, Err(Error::Lost(_))), "{again:?}");
+        assert_matches!(again, Err(Error::Lost(_)));
         let contender = third.lock("x", s(30)).retry_forever().await.unwrap();
         for _ in 0..30 {
             assert!(contender.is_valid());
@@ -268,7 +270,7 @@ fn transfer_carries_over_what_remains_of_the_maximum_hold_time() {
             harness.redlock().lock("y", s(2)).max_hold(s(10)).await.unwrap().into_parts();
         nearly_expired.max_hold = Some(ms(1));
         let error = harness.redlock().from_parts(&nearly_expired).await.unwrap_err();
-        assert!(matches!(error, Error::Lost(_)), "{error}");
+        assert_matches!(error, Error::Lost(_));
     });
 }
 
@@ -310,7 +312,7 @@ fn transfer_on_an_unsupported_backend_is_rejected() {
     Harness::new(3).test(async |harness| {
         let parts = harness.redlock().lock("x", s(10)).await.unwrap().into_parts();
         let error = harness.redlock_over(MinimalBackend).from_parts(&parts).await.unwrap_err();
-        assert!(matches!(error, Error::Rejected(_)), "{error}");
+        assert_matches!(error, Error::Rejected(_));
         assert!(error.to_string().contains("this backend cannot take over locks"), "{error}");
         assert!(harness.redlock().from_parts(&parts).await.is_ok(), "the parts must still be usable");
     });

@@ -1,6 +1,8 @@
 //! Tests the limits on the size of a call's names and on the number of servers, and the refusal of a name
 //! that already has the key prefix.
 
+use std::assert_matches;
+
 use redlock_core::{ConfigError, Error, InvalidRequest, KeyState, Redlock};
 use redlock_tests::harness::{Harness, s};
 
@@ -48,7 +50,7 @@ fn names_beyond_a_limit_are_refused_before_anything_is_sent() {
             assert_eq!(invalid(redlock.from_parts(&parts).await), expected);
         }
         let too_long = invalid(redlock.inspect("x".repeat(64 * KIB + 1)).await);
-        assert!(matches!(too_long, InvalidRequest::ResourceTooLong { .. }), "{too_long}");
+        assert_matches!(too_long, InvalidRequest::ResourceTooLong { .. });
         assert_eq!(harness.requests(), requests);
     });
 }
@@ -71,14 +73,14 @@ fn limits_count_the_key_prefix_and_every_permit() {
 fn lock_manager_has_at_most_100_servers() {
     assert!(Harness::new(100).builder().build().is_ok());
     let error = Harness::new(101).builder().build().unwrap_err();
-    assert!(matches!(error, ConfigError::TooManyNodes { max: 100 }), "{error}");
+    assert_matches!(error, ConfigError::TooManyNodes { max: 100 });
 }
 
 #[tokio::test]
 async fn adapters_refuse_an_endless_list_of_urls() {
     let urls = || (0..).map(|number| format!("redis://server-{number}.invalid"));
     for result in [redlock_redis_rs::open(urls()), redlock_fred::open(urls())] {
-        assert!(matches!(result, Err(ConfigError::TooManyNodes { max: 100 })), "{result:?}");
+        assert_matches!(result, Err(ConfigError::TooManyNodes { max: 100 }));
     }
 }
 
@@ -115,6 +117,6 @@ fn names_that_only_resemble_the_key_prefix_keep_their_keys() {
         let semaphore = redlock.semaphore("locks", 1);
         let permit = semaphore.lock(s(10)).await.unwrap();
         assert_eq!(permit.resources().as_slice(), ["locks:locks:permit:1"]);
-        assert!(matches!(semaphore.inspect().await.unwrap()[..], [KeyState::Held { .. }]));
+        assert_matches!(semaphore.inspect().await.unwrap()[..], [KeyState::Held { .. }]);
     });
 }

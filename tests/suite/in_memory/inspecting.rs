@@ -1,6 +1,8 @@
 //! Tests how long `inspect` waits for the remaining nodes if the replies of a majority disagree, as they do
 //! while a lock changes hands.
 
+use std::assert_matches;
+
 use redlock_core::KeyState;
 use redlock_tests::harness::{Harness, ms, s};
 
@@ -10,7 +12,7 @@ fn inspect_waits_only_briefly_for_a_hung_node_that_it_does_not_know_about() {
         harness.nodes[0].set("x", "holder", s(60));
         harness.nodes[2].stop();
         let start = harness.now();
-        assert!(matches!(harness.redlock().inspect("x").await, Ok(KeyState::Held { .. })));
+        assert_matches!(harness.redlock().inspect("x").await, Ok(KeyState::Held { .. }));
         assert!(harness.now() - start <= ms(250), "{:?}", harness.now() - start);
     });
 }
@@ -24,7 +26,7 @@ fn inspect_waits_only_briefly_for_an_unresponsive_node_which_may_have_recovered(
         let _lock = redlock.lock("other", s(60)).await.unwrap();
         harness.sleep(10_000).await;
         let start = harness.now();
-        assert!(matches!(redlock.inspect("x").await, Ok(KeyState::Held { .. })));
+        assert_matches!(redlock.inspect("x").await, Ok(KeyState::Held { .. }));
         assert_eq!(harness.now() - start, ms(250));
         // No lock request has reached the node since it recovered, so it still counts as unresponsive.
         let redlock = harness.redlock();

@@ -1,7 +1,10 @@
 //! Tests that `unlock` and `using` return `Error::Lost` if the lock was lost before the work completed, and
 //! never for a lock that was intact until then.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::{
+    assert_matches,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use async_trait::async_trait;
 use redlock_core::{
@@ -61,12 +64,12 @@ fn work_that_stops_at_an_invalid_lease_does_not_succeed() {
             };
             let lock = |name| harness.redlock().lock(name, s(1)).max_hold(max_hold);
             let result = lock("x").using(async |lease| batch(lease)).await;
-            assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+            assert_matches!(result, Err(Error::Lost(_)));
 
             let guard = lock("y").await.unwrap().keep_alive();
             batch(guard.lease());
             let result = guard.unlock().await;
-            assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+            assert_matches!(result, Err(Error::Lost(_)));
         });
     }
 }
@@ -103,8 +106,8 @@ fn unlock_is_unconfirmed_if_the_keys_expire_while_the_release_is_in_flight() {
         harness.sleep(980).await;
         harness.nodes.iter().for_each(|node| node.delay_requests(ms(30)));
         let (unlocked, kept) = tokio::join!(lock.unlock(), held.unlock());
-        assert!(matches!(unconfirmed(unlocked), Error::NoQuorum(_)));
-        assert!(matches!(kept, Ok(UnlockOutcome::Kept { .. })), "{kept:?}");
+        assert_matches!(unconfirmed(unlocked), Error::NoQuorum(_));
+        assert_matches!(kept, Ok(UnlockOutcome::Kept { .. }));
     });
 }
 
@@ -201,7 +204,7 @@ fn resent_release_is_unconfirmed_on_the_process_that_last_had_the_keys() {
         harness.nodes[0].start();
         lock.extend(s(10)).await.unwrap();
         let error = unconfirmed(lock.unlock().await);
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        assert_matches!(error, Error::NoQuorum(_));
         assert!(error.to_string().contains("the keys were gone after reconnecting"), "{error}");
     });
 }
@@ -253,7 +256,7 @@ fn lock_is_not_lost_if_its_minimum_hold_ends_before_the_resent_request_arrives()
         let wrap = |node| BreaksAfterShortening(node, harness.runtime.clone(), AtomicBool::new(false));
         let job = harness.redlock_over(wrap).using("x", s(10), |_| harness.sleep(995)).min_hold(s(1));
         let ((), release) = job.with_outcome().await.unwrap();
-        assert!(matches!(release, Ok(UnlockOutcome::Kept { .. })), "{release:?}");
+        assert_matches!(release, Ok(UnlockOutcome::Kept { .. }));
         harness.assert_free("x");
     });
 }

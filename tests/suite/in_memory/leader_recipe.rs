@@ -130,4 +130,4 @@ thread_local! {
 }
 
 /// How long a leader works before it resigns.
-const TERM: Duration = Duration::from_secs(60);
+const TERM: Duration = Duration::from_mins(1);

@@ -3,7 +3,7 @@
 //! is dropped or the TTL expires. The tests measure how long the next client has to wait, and check that the
 //! holder learns why its lease ended.
 
-use std::{future::pending, time::Duration};
+use std::{assert_matches, future::pending, time::Duration};
 
 use futures_util::future::join;
 use redlock_core::{BackendErrorKind, Error, LockRequest, LossCause, MemoryBackend, UnlockOutcome};
@@ -28,7 +28,7 @@ fn lock_past_its_maximum_hold_time_excludes_others_until_its_lease_is_dropped() 
                 pending::<()>()
             });
             let (result, took) = harness.timed(job.max_hold(max_hold)).await;
-            assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+            assert_matches!(result, Err(Error::Lost(_)));
             assert_eq!(took, max_hold);
             assert!(!task_lease.as_ref().unwrap().is_valid());
 
@@ -147,8 +147,8 @@ fn with_outcome_method_returns_both_the_closure_result_and_the_unlock_outcome() 
             assert_eq!(outcome.unwrap(), expected);
             assert_eq!(harness.nodes[0].get("healthy").is_some(), lease.is_some());
 
-            assert!(matches!(run("wiped", MemoryBackend::clear).await.1, Err(Error::Lost(_))));
-            assert!(matches!(unconfirmed(run("down", MemoryBackend::shut_down).await.1), Error::NoQuorum(_)));
+            assert_matches!(run("wiped", MemoryBackend::clear).await.1, Err(Error::Lost(_)));
+            assert_matches!(unconfirmed(run("down", MemoryBackend::shut_down).await.1), Error::NoQuorum(_));
         });
     }
 }

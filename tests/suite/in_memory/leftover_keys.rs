@@ -1,7 +1,7 @@
 //! Tests that a lock manager recognizes the keys of its timed-out attempts after an outage, across calls and
 //! in its wait queue. `own_keys.rs` tests how a single call treats such keys.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::future::join_all;
 use redlock_core::{BackendErrorKind, Error, MemoryBackend, Redlock};
@@ -63,7 +63,7 @@ fn free_name_is_not_reported_as_held(
         let errors = harness.run(calls.errors_around_outage(&harness, working, outage));
         assert!(errors.iter().any(|error| outcome_codes(error).contains('r')), "no key was left");
         for error in errors {
-            assert!(matches!(error, Error::NoQuorum(_)), "after {outage} ms: {error}");
+            assert_matches!(error, Error::NoQuorum(_), "after {outage} ms");
         }
     }
 }
@@ -79,7 +79,7 @@ fn real_holder_is_reported_after_an_outage(
         let errors = harness.run(calls.errors_around_outage(&harness, working, outage));
         // Single attempts rightly fail with `NoQuorum` during the outage, so check only the last calls.
         for error in errors.iter().rev().take(4) {
-            assert!(matches!(error, Error::Contended(_)), "after {outage} ms: {error}");
+            assert_matches!(error, Error::Contended(_), "after {outage} ms");
         }
     }
 }
@@ -93,7 +93,7 @@ fn real_holder_is_reported_beside_a_leftover_key(
         let redlock = with_faulty_nodes(harness, &[1], 60_000).await;
         harness.nodes[2].set("x", "holder", s(60));
         harness.nodes[0].shut_down();
-        assert!(matches!(redlock.try_lock("x", s(60)).await, Err(Error::NoQuorum(_))));
+        assert_matches!(redlock.try_lock("x", s(60)).await, Err(Error::NoQuorum(_)));
         for error in calls.errors(harness, &redlock, s(5)).await {
             assert!(matches!(error, Error::Contended(_)) && outcome_codes(&error) == "xrr", "{error}");
         }

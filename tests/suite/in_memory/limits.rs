@@ -3,6 +3,7 @@
 //! flood the nodes with requests.
 
 use std::{
+    assert_matches,
     future::pending,
     sync::{
         Arc,
@@ -33,12 +34,12 @@ fn invalid_requests_are_refused_before_anything_is_sent() {
             assert_eq!(invalid(redlock.semaphore("a", permits).lock(s(1))).await, too_many);
         }
         let too_short = invalid(redlock.lock("a", ms(2))).await;
-        assert!(matches!(too_short, InvalidRequest::TtlTooShort { .. }), "{too_short}");
+        assert_matches!(too_short, InvalidRequest::TtlTooShort { .. });
         assert_eq!(harness.requests(), [0, 0, 0]);
 
         let mut lock = redlock.lock("a", s(1)).await.unwrap();
         for ttl in [ms(0), Duration::MAX] {
-            assert!(matches!(lock.extend(ttl).await, Err(Error::InvalidRequest(_))));
+            assert_matches!(lock.extend(ttl).await, Err(Error::InvalidRequest(_)));
         }
         assert!(lock.is_valid(), "an invalid extension must leave the lock valid");
         assert_eq!(harness.requests(), [1, 1, 1]);
@@ -66,19 +67,19 @@ fn minimum_and_maximum_ttl_are_accepted() {
 fn builder_rejects_invalid_configurations() {
     let harness = Harness::new(3);
     let error = harness.builder().drift_factor(1.0).build().unwrap_err();
-    assert!(matches!(error, ConfigError::InvalidDriftFactor { .. }), "{error}");
+    assert_matches!(error, ConfigError::InvalidDriftFactor { .. });
     let error = harness.builder().max_ttl(ms(2)).build().unwrap_err();
-    assert!(matches!(error, ConfigError::InvalidMaxTtl(_)), "{error}");
+    assert_matches!(error, ConfigError::InvalidMaxTtl(_));
     let error = harness.builder().fence_quorum(1).build().unwrap_err();
-    assert!(matches!(error, ConfigError::InvalidFenceQuorum { least: 2, nodes: 3, .. }), "{error}");
+    assert_matches!(error, ConfigError::InvalidFenceQuorum { least: 2, nodes: 3, .. });
     let error = harness.builder().fence_counter_ttl(ms(59_999)).build().unwrap_err();
-    assert!(matches!(error, ConfigError::InvalidFenceCounterTtl { .. }), "{error}");
+    assert_matches!(error, ConfigError::InvalidFenceCounterTtl { .. });
     let error = harness.builder().node_timeout(ms(0)).build().unwrap_err();
-    assert!(matches!(error, ConfigError::ZeroNodeTimeout), "{error}");
+    assert_matches!(error, ConfigError::ZeroNodeTimeout);
     let error = Redlock::builder(harness.runtime.clone()).build().unwrap_err();
-    assert!(matches!(error, ConfigError::NoNodes), "{error}");
+    assert_matches!(error, ConfigError::NoNodes);
     let error = harness.builder().node(harness.nodes[1].clone()).build().unwrap_err();
-    assert!(matches!(error, ConfigError::DuplicateNode { name } if name == "node 1"));
+    assert_matches!(error, ConfigError::DuplicateNode { name } if name == "node 1");
     let nameless = || MemoryBackend::new(harness.runtime.clone());
     Redlock::builder(harness.runtime.clone()).node(nameless()).node(nameless()).build().unwrap();
 }
@@ -141,7 +142,7 @@ fn long_ttl_causes_neither_long_timeouts_nor_task_buildup() {
         drop(waiting);
         harness.nodes.iter().for_each(|node| node.stop());
         let (error, took) = harness.timed(redlock.lock("x", s(24 * 3_600))).await;
-        assert!(matches!(error, Err(Error::NoQuorum(_))));
+        assert_matches!(error, Err(Error::NoQuorum(_)));
         assert!(took < s(12), "{took:?}");
     });
 }

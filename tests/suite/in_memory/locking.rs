@@ -3,6 +3,7 @@
 //! durations. They imitate a competing client by setting a key to "other" directly on a node.
 
 use std::{
+    assert_matches,
     collections::BTreeSet,
     sync::{Arc, Mutex},
     time::Duration,
@@ -23,7 +24,7 @@ fn holder_on_half_of_the_nodes_is_reported_as_contention() {
                 harness.nodes[*node].set("x", "other", s(60));
             }
             let (error, took) = harness.timed(harness.redlock().lock("x", s(10)).retry_count(0)).await;
-            assert!(matches!(error, Err(Error::Contended(_))), "{error:?}");
+            assert_matches!(error, Err(Error::Contended(_)));
             assert!(
                 (ms(500)..s(1)).contains(&took),
                 "the call must retry for one node timeout, but took {took:?}"
@@ -100,7 +101,7 @@ fn grants_after_the_validity_do_not_count_and_are_released() {
             };
             let (result, ()) = tokio::join!(redlock.lock("x", s(10)).retry_count(0), watching);
             let error = result.unwrap_err();
-            assert!(matches!(error, Error::NoQuorum(_)), "{delay}: {error}");
+            assert_matches!(error, Error::NoQuorum(_), "{delay}");
         });
     }
 }
@@ -224,7 +225,7 @@ fn rejection_by_a_majority_fails_the_call_without_retries() {
         harness.nodes[..2].iter().for_each(|node| node.fail_next(100, BackendErrorKind::Rejected));
         let (error, took) = harness.timed(harness.redlock().lock("x", s(10)).retry_forever()).await;
         let error = error.unwrap_err();
-        assert!(matches!(error, Error::Rejected(_)), "{error}");
+        assert_matches!(error, Error::Rejected(_));
         assert_eq!((attempts(&error), took), (1, ms(0)));
         // Repair node 0. Node 1 still rejects requests, but the other two nodes form a quorum.
         harness.nodes[0].fail_next(0, BackendErrorKind::Rejected);
@@ -264,7 +265,7 @@ fn multiple_resources_are_locked_all_or_nothing() {
         let redlock = harness.redlock();
         let lock = redlock.try_lock(["a", "b"], s(10)).await.unwrap();
         let error = redlock.try_lock(["b", "c"], s(10)).await.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert_matches!(error, Error::Contended(_));
         harness.assert_free("c");
         let other = redlock.try_lock("c", s(10)).await.unwrap();
         assert_eq!(lock.unlock().await.unwrap(), redlock_core::UnlockOutcome::Released);

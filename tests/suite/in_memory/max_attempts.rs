@@ -2,6 +2,8 @@
 //! the limit also counts attempts that follow a release notification or a split vote. Most tests make a lock
 //! unavailable and then read the number of attempts from the call's error.
 
+use std::assert_matches;
+
 use futures_util::future::join;
 use redlock_core::{ConfigError, Error, InvalidRequest, LockRequest};
 use redlock_tests::harness::{Harness, attempts, ms, s};
@@ -17,7 +19,7 @@ async fn attempts_under_contention(harness: &Harness, request: LockRequest) -> u
     };
     let ((), result) = join(change_holders, request.into_future()).await;
     let error = result.unwrap_err();
-    assert!(matches!(error, Error::Contended(_)), "{error}");
+    assert_matches!(error, Error::Contended(_));
     attempts(&error)
 }
 
@@ -94,9 +96,9 @@ fn semaphore_finds_the_last_permit_in_one_attempt_and_gives_up_when_full() {
 #[test]
 fn limit_of_zero_is_an_error() {
     Harness::new(3).test(async |harness| {
-        assert!(matches!(harness.builder().max_attempts(0).build(), Err(ConfigError::ZeroMaxAttempts)));
+        assert_matches!(harness.builder().max_attempts(0).build(), Err(ConfigError::ZeroMaxAttempts));
         let result = harness.redlock().lock("x", s(10)).max_attempts(0).await;
-        assert!(matches!(result, Err(Error::InvalidRequest(InvalidRequest::ZeroMaxAttempts))), "{result:?}");
+        assert_matches!(result, Err(Error::InvalidRequest(InvalidRequest::ZeroMaxAttempts)));
         assert_eq!(harness.requests(), [0; 3]);
     });
 }

@@ -3,6 +3,7 @@
 //! period. Most tests end such a job in some way, and then measure when another client can acquire the lock.
 
 use std::{
+    assert_matches,
     future::IntoFuture,
     panic::{AssertUnwindSafe, resume_unwind},
     time::Duration,
@@ -134,7 +135,7 @@ fn periodic_job_runs_on_exactly_one_machine_per_period() {
                 let (process, redlock) = redlock_in_new_process(harness);
                 match job_request(&redlock).retry_count(0).using(async |_| ()).await {
                     Ok(()) => runs += 1,
-                    Err(error) => assert!(matches!(error, Error::Contended(_)), "{error}"),
+                    Err(error) => assert_matches!(error, Error::Contended(_)),
                 }
                 process.kill();
                 harness.sleep(2_000).await;
@@ -204,18 +205,18 @@ fn expired_or_stolen_lock_is_not_kept_for_the_minimum() {
         harness.nodes.iter().for_each(|node| node.set("x", "thief", s(60)));
         let mut guard = lock.keep_alive();
         guard.lost().await;
-        assert!(matches!(guard.stop().unlock().await, Err(Error::Lost(_))));
+        assert_matches!(guard.stop().unlock().await, Err(Error::Lost(_)));
         harness.nodes.iter().for_each(|node| node.remove("x"));
 
         let lock = job_request(&harness.redlock()).await.unwrap();
         harness.sleep(11_000).await;
-        assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
 
         // This lock is found to be lost before its minimum hold has passed. Dropping it must remove its last
         // key, which protects nothing and would only block other clients.
         let mut lock = job_request(&harness.redlock()).await.unwrap();
         harness.nodes[..2].iter().for_each(|node| node.set("x", "thief", s(60)));
-        assert!(matches!(lock.extend(TTL).await, Err(Error::Lost(_))));
+        assert_matches!(lock.extend(TTL).await, Err(Error::Lost(_)));
         drop(lock);
         harness.sleep(1).await;
         assert_eq!(harness.nodes[2].get("x"), None);
@@ -231,14 +232,14 @@ fn key_granted_by_a_slow_node_after_unlock_is_kept_for_the_minimum_hold_time() {
     Harness::new(3).test(async |harness| {
         harness.nodes[2].stop();
         let lock = job_request(&harness.redlock()).await.unwrap();
-        assert!(matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. }));
+        assert_matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. });
         harness.sleep(50).await;
         harness.nodes[2].resume();
         harness.sleep(5_000).await;
         assert_eq!(harness.values("x").iter().flatten().count(), 3);
         harness.nodes[0].shut_down();
         let error = harness.redlock().try_lock("x", TTL).await.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert_matches!(error, Error::Contended(_));
     });
 }
 
@@ -265,7 +266,7 @@ fn job_keeps_its_lock_while_nodes_lose_their_keys_in_turn() {
                 harness.nodes[node].clear();
                 for _ in 0..12 {
                     let refused = harness.redlock().try_lock("x", TTL).await;
-                    assert!(matches!(refused, Err(Error::Contended(_))), "seed {seed}: {refused:?}");
+                    assert_matches!(refused, Err(Error::Contended(_)), "seed {seed}");
                     harness.sleep(100).await;
                 }
             }
@@ -295,7 +296,7 @@ fn waiter_on_the_same_manager_waits_out_the_minimum_hold_time_without_extra_atte
             let waiter = redlock.lock("x", TTL).retry_forever().retry_delay(delay).retry_jitter(ms(0));
             let waiter = task(harness, queued(waiter).await);
             harness.sleep(100).await;
-            assert!(matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. }));
+            assert_matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. });
             let sent = harness.requests()[0];
             let acquired = waiter.await.unwrap();
             assert_just_after(harness.now() - start, MIN_HOLD);
@@ -317,7 +318,7 @@ fn waiter_on_the_same_manager_waits_out_the_minimum_hold_time_without_extra_atte
         let redlock = harness.redlock();
         drop(job_request(&redlock).await.unwrap());
         let error = redlock.lock("x", TTL).await.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert_matches!(error, Error::Contended(_));
         assert_eq!(attempts(&error), 4);
     });
 }
@@ -334,7 +335,7 @@ fn remaining_minimum_is_transferred_with_the_lock() {
         let (process, redlock) = redlock_in_new_process(harness);
         let transferred = redlock.from_parts(&parts).await.unwrap();
         assert!((s(6)..s(6) + ms(3)).contains(&transferred.remaining()), "{:?}", transferred.remaining());
-        assert!(matches!(transferred.unlock().await.unwrap(), UnlockOutcome::Kept { .. }));
+        assert_matches!(transferred.unlock().await.unwrap(), UnlockOutcome::Kept { .. });
         process.kill();
         let elapsed = time_until_free(harness, start + s(5)).await;
         assert_just_after(elapsed, s(6));
@@ -363,7 +364,7 @@ fn lock_with_a_fencing_token_is_kept_for_the_minimum_hold_time() {
         let (redlock, start) = (harness.redlock(), harness.now());
         let lock = job_request(&redlock).fenced().await.unwrap();
         let fence = lock.fence();
-        assert!(matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. }));
+        assert_matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. });
         let next = redlock.lock("x", TTL).fenced().retry_forever().await.unwrap();
         assert_just_after(harness.now() - start, MIN_HOLD);
         assert!(next.fence() > fence);
@@ -378,7 +379,7 @@ fn closure_is_stopped_at_the_maximum_hold_time_even_if_that_equals_the_minimum()
             runtime.sleep(s(60)).await;
         });
         let (result, took) = harness.timed(using).await;
-        assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Lost(_)));
         assert_eq!(took, MIN_HOLD);
     });
 }
@@ -456,7 +457,7 @@ fn unlock_before_the_minimum_reports_the_loss_if_keys_are_gone() {
     Harness::new(3).test(async |harness| {
         let lock = job_request(&harness.redlock()).await.unwrap();
         harness.nodes[..2].iter().for_each(|node| node.clear());
-        assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
     });
 }
 
@@ -472,7 +473,7 @@ fn idle_waits_until_a_failed_call_has_removed_its_keys() {
         let redlock = harness.redlock();
         let job = redlock.using("report", s(30), |_| async {});
         let result = job.retry_count(0).min_hold(s(600)).max_hold(s(3600)).await;
-        assert!(matches!(result, Err(Error::NoQuorum(_))), "{result:?}");
+        assert_matches!(result, Err(Error::NoQuorum(_)));
         assert!(harness.values("report").iter().all(Option::is_some));
         redlock.idle().await;
         harness.assert_free("report");

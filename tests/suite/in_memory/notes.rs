@@ -3,7 +3,7 @@
 //! node that fails to store them must not delay or break a lock. The tests read the notes directly from the
 //! in-memory nodes, through `inspect`, and from the errors of refused calls.
 
-use std::future::pending;
+use std::{assert_matches, future::pending};
 
 use redlock_core::{
     BackendError, BackendErrorKind, ConfigError, Error, InvalidRequest, KeyState, LockBackend, MemoryBackend,
@@ -60,7 +60,7 @@ fn inspect_method_shows_who_holds_a_lock_and_which_semaphore_permits_are_free() 
         let free =
             exports.inspect().await.unwrap().iter().filter(|permit| **permit == KeyState::Free).count();
         assert_eq!(free, 2);
-        assert!(matches!(redlock.inspect("").await, Err(Error::InvalidRequest(_))));
+        assert_matches!(redlock.inspect("").await, Err(Error::InvalidRequest(_)));
     });
 }
 
@@ -225,11 +225,11 @@ fn reading_the_holder_note_respects_node_and_acquire_timeouts() {
         let builder = harness.builder_over(|node| Noteless(node, NoteFailure::Hangs));
         let redlock = builder.note(NOTE).node_timeout(ms(300)).build().unwrap();
         let (refused, took) = harness.timed(redlock.try_lock("x", s(10))).await;
-        assert!(matches!(refused, Err(Error::Contended(_))), "{refused:?}");
+        assert_matches!(refused, Err(Error::Contended(_)));
         assert_eq!(took, ms(300));
         let request = redlock.lock("x", s(10)).retry_forever().acquire_timeout(ms(1_000));
         let (refused, took) = harness.timed(request).await;
-        assert!(matches!(refused, Err(Error::Contended(_))), "{refused:?}");
+        assert_matches!(refused, Err(Error::Contended(_)));
         assert!(took <= ms(1_000), "{took:?}");
     });
 }
@@ -258,14 +258,11 @@ fn transferred_lock_gets_the_note_of_its_new_holder() {
 fn note_is_rejected_if_a_backend_does_not_support_notes() {
     Harness::new(3).test(async |harness| {
         let error = harness.builder_over(MinimalBackend).note(NOTE).build().unwrap_err();
-        assert!(matches!(&error, ConfigError::NotesUnsupported { node } if node == "node 0"), "{error:?}");
+        assert_matches!(&error, ConfigError::NotesUnsupported { node } if node == "node 0");
         assert_eq!(error.to_string(), "the backend of node 0 does not support notes");
         let redlock = harness.redlock_over(MinimalBackend);
         let error = redlock.lock("x", s(10)).note(Note::of_process("x")).await.unwrap_err();
-        assert!(
-            matches!(&error, Error::InvalidRequest(InvalidRequest::NotesUnsupported { node }) if node == "node 0"),
-            "{error:?}"
-        );
+        assert_matches!(&error, Error::InvalidRequest(InvalidRequest::NotesUnsupported { node }) if node == "node 0");
         assert_eq!(harness.requests(), [0; 3]);
         assert!(redlock.lock("x", s(10)).await.is_ok());
     });

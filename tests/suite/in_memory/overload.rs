@@ -4,6 +4,7 @@
 //! errors.
 
 use std::{
+    assert_matches,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering::Relaxed},
@@ -172,7 +173,7 @@ fn queued_call_reports_a_held_lock_even_if_its_final_attempt_times_out() {
         let _held = redlock.lock("x", s(60)).await.unwrap();
         set_round_trip(harness, ms(200));
         let result = redlock.lock("x", TTL).acquire_timeout(s(3)).await;
-        assert!(matches!(result, Err(Error::Contended(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Contended(_)));
     });
 }
 

@@ -1,7 +1,7 @@
 //! Tests calls that are refused by their own keys, because a node executed an attempt without replying, and
 //! the attempt's release did not arrive. Such keys must not be reported as a holder.
 
-use std::time::Instant;
+use std::{assert_matches, time::Instant};
 
 use redlock_core::{
     BackendError, BackendErrorKind, Error, LockBackend, MemoryBackend, Redlock, Runtime as _,
@@ -125,7 +125,7 @@ fn holder_of_a_majority_is_reported_beside_an_own_key() {
             harness.nodes[1..].iter().for_each(|node| node.set("x", "holder", s(60)));
         };
         let (result, ()) = tokio::join!(biased; redlock.lock("x", s(10)).into_future(), holder);
-        assert!(matches!(result, Err(Error::Contended(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Contended(_)));
     });
 }
 

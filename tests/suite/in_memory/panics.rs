@@ -5,6 +5,7 @@
 
 use std::{
     any::Any,
+    assert_matches,
     future::{Future, poll_fn},
     panic::{AssertUnwindSafe, catch_unwind},
     pin::pin,
@@ -60,7 +61,7 @@ fn backend_panics_on_a_majority_fail_with_no_quorum() {
         fixture.run(async {
             let failed = |result: Result<(), Error>| {
                 let error = result.unwrap_err();
-                assert!(matches!(error, Error::NoQuorum(_)), "{point:?}: {error}");
+                assert_matches!(error, Error::NoQuorum(_), "{point:?}");
                 outcome_codes(&error)
             };
             let request = fixture.redlock().try_lock("x", s(10));

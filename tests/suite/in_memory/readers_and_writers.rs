@@ -4,6 +4,7 @@
 //! that a hold-back does not block readers when the writer cannot use the lock or has gone away.
 
 use std::{
+    assert_matches,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -145,8 +146,8 @@ fn writer_among_steady_readers_succeeds_only_if_it_waits() {
             let readers = spawn_readers(harness, "index", &done);
             harness.sleep(1_000).await;
             let write = || redlock.lock("index", s(10)).acquire_timeout(2 * READ_DURATION);
-            assert!(matches!(redlock.try_lock("index", s(10)).await, Err(Error::Contended(_))));
-            assert!(matches!(write().retry_count(0).await, Err(Error::Contended(_))));
+            assert_matches!(redlock.try_lock("index", s(10)).await, Err(Error::Contended(_)));
+            assert_matches!(write().retry_count(0).await, Err(Error::Contended(_)));
             write().await.unwrap().unlock().await.unwrap();
             *done.lock().unwrap() = true;
             join_all(readers).await;
@@ -267,7 +268,7 @@ fn readers_resume_soon_after_a_waiting_writer_dies_or_gives_up() {
         let writer = task(harness, writer.into_future());
         harness.sleep(500).await;
         let reader = task(harness, read().into_future());
-        assert!(matches!(writer.await, Err(Error::Contended(_))));
+        assert_matches!(writer.await, Err(Error::Contended(_)));
         let (reader, took) = harness.timed(reader).await;
         assert!(reader.is_ok() && took < ms(100), "{took:?}");
     });

@@ -3,7 +3,7 @@
 //! The tests cover unlocking, dropping a lock, cancelling a call, and failed attempts. Many of them pause or
 //! delay a node, because a request that arrives late can write a key after the client has given up.
 
-use std::future::IntoFuture as _;
+use std::{assert_matches, future::IntoFuture as _};
 
 use redlock_core::{Error, LockBackend, LossCause, UnlockOutcome};
 use redlock_tests::{
@@ -46,7 +46,7 @@ fn unlocking_an_expired_lock_does_not_affect_the_next_holder() {
         harness.sleep(1_000).await;
         let new = harness.redlock().lock("x", s(10)).await.unwrap();
         assert!(!old.is_valid());
-        assert!(matches!(old.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(old.unlock().await, Err(Error::Lost(_)));
         assert!(harness.values("x").iter().all(|value| value.as_deref() == Some(new.token().as_str())));
         assert_eq!(new.unlock().await.unwrap(), UnlockOutcome::Released);
     });
@@ -59,7 +59,7 @@ fn unlocking_an_expired_lock_reports_the_loss_even_if_all_nodes_are_down() {
         let lock = harness.redlock().lock("x", s(1)).await.unwrap();
         harness.sleep(1_000).await;
         harness.nodes.iter().for_each(|node| node.shut_down());
-        assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
     });
 }
 
@@ -70,7 +70,7 @@ fn unlock_without_a_quorum_returns_promptly_and_finishes_in_the_background() {
         harness.nodes[0].stop();
         harness.nodes[1].shut_down();
         let (unlocked, took) = harness.timed(lock.unlock()).await;
-        assert!(matches!(unconfirmed(unlocked), Error::NoQuorum(_)));
+        assert_matches!(unconfirmed(unlocked), Error::NoQuorum(_));
         assert!(took <= s(1), "{took:?}");
         harness.sleep(5_000).await;
         harness.nodes[0].resume();

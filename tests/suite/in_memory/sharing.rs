@@ -3,7 +3,7 @@
 //! The tests cover acquiring, waiting, extending and transferring a shared lock, and the options that cannot
 //! be combined with one.
 
-use std::num::NonZeroU64;
+use std::{assert_matches, num::NonZeroU64};
 
 use futures_util::future::join_all;
 use redlock_core::{Error, InvalidRequest, Lock, LockParts, MemoryBackend, UnlockOutcome};
@@ -30,7 +30,7 @@ fn readers_share_a_lock_and_exclude_writers() {
         assert_reader_count(harness, "index", 3);
         for redlock in [&redlock, &other] {
             let refused = redlock.try_lock("index", s(10)).await;
-            assert!(matches!(refused, Err(Error::Contended(_))), "{refused:?}");
+            assert_matches!(refused, Err(Error::Contended(_)));
         }
         for reader in readers {
             assert_eq!(reader.unlock().await.unwrap(), UnlockOutcome::Released);
@@ -74,7 +74,7 @@ fn each_reader_expires_and_extends_independently() {
         first.extend(s(5)).await.unwrap();
         harness.sleep(1_000).await;
         assert_eq!([first.is_valid(), second.is_valid(), third.is_valid()], [true, false, true]);
-        assert!(matches!(second.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(second.unlock().await, Err(Error::Lost(_)));
         assert_reader_count(harness, "index", 2);
         harness.sleep(5_000).await;
         assert_reader_count(harness, "index", 1);
@@ -94,7 +94,7 @@ fn extending_a_shared_lock_recreates_its_key_on_a_node_that_lost_it() {
         harness.sleep(1).await;
         assert_reader_count(harness, "index", 1);
         harness.nodes.iter().for_each(MemoryBackend::clear);
-        assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
+        assert_matches!(lock.extend(s(10)).await, Err(Error::Lost(_)));
     });
 }
 
@@ -107,7 +107,7 @@ fn shared_lock_can_be_transferred_to_another_manager() {
         let text = serde_json::to_string(&parts).unwrap();
         let parts: LockParts = serde_json::from_str(&text).unwrap();
         let taken = other.from_parts(&parts).await.unwrap();
-        assert!(matches!(redlock.from_parts(&parts).await, Err(Error::Lost(_))));
+        assert_matches!(redlock.from_parts(&parts).await, Err(Error::Lost(_)));
         assert_reader_count(harness, "index", 2);
         assert!(taken.into_parts().shared);
         staying.unlock().await.unwrap();
@@ -134,7 +134,7 @@ fn shared_lock_is_rejected_with_fencing_or_a_semaphore_or_an_unsupported_backend
             "a shared lock cannot be fenced; request an exclusive lock instead"
         );
         let permit = redlock.semaphore("exports", 3).lock(s(10)).shared().await;
-        assert!(matches!(invalid(permit), InvalidRequest::NotShareable { .. }));
+        assert_matches!(invalid(permit), InvalidRequest::NotShareable { .. });
         let plain = harness.redlock_over(MinimalBackend).lock("index", s(10)).shared().await;
         assert_eq!(invalid(plain).to_string(), "the backend of node 0 does not support shared locks");
 

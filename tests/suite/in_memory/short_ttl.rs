@@ -1,6 +1,7 @@
 //! Tests the minimum timeout that calls get if the TTL is below 5 s and `node_timeout` is not set.
 
 use std::{
+    assert_matches,
     future::pending,
     sync::{Arc, Mutex},
     time::Duration,
@@ -62,7 +63,7 @@ fn calls_to_hung_servers_fail_after_their_timeout(
             ("unlock", harness.timed(async { confirmed(lock.unlock().await).map(drop) }).await),
             ("try_lock", harness.timed(async { redlock.try_lock("y", ms(ttl)).await.map(drop) }).await),
         ] {
-            assert!(matches!(result, Err(Error::NoQuorum(_))), "{call}: {result:?}");
+            assert_matches!(result, Err(Error::NoQuorum(_)), "{call}");
             assert_eq!(took, ms(expected), "{call}");
         }
     });

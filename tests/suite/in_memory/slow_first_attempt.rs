@@ -1,7 +1,7 @@
 //! Tests how a call uses the end of its `acquire_timeout` after a slow first attempt, such as an attempt that
 //! had to connect first.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::future::{join, join_all};
 use redlock_core::{Error, Lock, LockRequest, Redlock, Runtime as _};
@@ -126,7 +126,7 @@ fn extra_search_either_acquires_a_name_or_leaves_no_key(#[case] request: MakeReq
                 return true;
             };
             let values = harness.values(&name);
-            assert!(matches!(error, Error::Contended(_)), "{before_deadline} ms: {error}");
+            assert_matches!(error, Error::Contended(_), "{before_deadline} ms");
             assert!(
                 values.iter().flatten().all(|value| value == "crashed"),
                 "{before_deadline} ms: {values:?}"

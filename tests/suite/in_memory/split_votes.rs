@@ -3,7 +3,7 @@
 //! When clients in several regions try the same lock at the same instant, exactly one of them must acquire
 //! it. The remaining tests check that a call can tell a split vote from a lock that is really held.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::future::join_all;
 use rand::{RngExt as _, SeedableRng as _, rngs::ChaCha8Rng};
@@ -62,7 +62,7 @@ fn try_lock_fails_with_no_quorum_when_competing_clients_keep_splitting_the_vote(
         let calls = [redlock.try_lock("x", s(10)), redlock.try_lock("x", s(10)).max_attempts(1)];
         let ((), results) = tokio::join!(biased; other_clients, join_all(calls.map(IntoFuture::into_future)));
         for error in results.into_iter().map(Result::unwrap_err) {
-            assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+            assert_matches!(error, Error::NoQuorum(_));
             assert!(error.to_string().contains("split the vote") && attempts(&error) <= 21, "{error}");
         }
     });
@@ -74,7 +74,7 @@ fn try_lock_fails_in_one_round_trip_when_another_client_holds_most_nodes() {
         let _held = harness.redlock().lock("x", s(10)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.delay_replies(ms(40)));
         let (result, took) = harness.timed(harness.redlock().try_lock("x", s(10))).await;
-        assert!(matches!(result, Err(Error::Contended(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Contended(_)));
         assert_eq!(took, Duration::from_millis(40));
     });
 }

@@ -5,6 +5,7 @@
 //! call ahead panics, is cancelled or is no longer polled.
 
 use std::{
+    assert_matches,
     future::{Future, IntoFuture, poll_fn},
     mem,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -46,7 +47,7 @@ async fn end_lock(harness: &Harness, how: &str, mut lock: Lock) -> Option<Lock> 
         "drop" => drop(lock),
         "lost" => {
             harness.nodes.iter().for_each(MemoryBackend::clear);
-            assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
+            assert_matches!(lock.extend(s(10)).await, Err(Error::Lost(_)));
             return Some(lock);
         }
         "guard" => drop(lock.keep_alive()),

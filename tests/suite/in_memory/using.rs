@@ -3,7 +3,7 @@
 //! `using` runs a closure under a lock, and must cancel the closure if the lock is lost. The tests also check
 //! how often a lock is extended, which faults it survives, and when it is released.
 
-use std::{cell::Cell, future::pending, pin::pin, time::Duration};
+use std::{assert_matches, cell::Cell, future::pending, pin::pin, time::Duration};
 
 use redlock_core::{BackendErrorKind, Error, Lease, LockRequest, Runtime, UnlockOutcome};
 use redlock_tests::harness::{Harness, ms, s};
@@ -31,7 +31,7 @@ fn run_with_stolen_lock(ttl: Duration) -> (Result<(), Error>, Duration) {
 fn using_method_cancels_its_closure_when_another_client_overwrites_the_lock() {
     for (ttl, validity) in [(s(1), ms(988)), (s(2), ms(1_978))] {
         let (result, took) = run_with_stolen_lock(ttl);
-        assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Lost(_)));
         assert!(took <= validity, "{took:?}");
         assert!((ttl / 3..=ttl / 2).contains(&took), "the first extension should detect the loss: {took:?}");
     }
@@ -61,7 +61,7 @@ fn using_method_cancels_its_closure_on_time_when_failing_nodes_let_the_lock_expi
                 fault(&harness);
             };
             let ((result, took), ()) = tokio::join!(harness.timed(running), disturbed);
-            assert!(matches!(result, Err(Error::Lost(_))), "{number}: {result:?}");
+            assert_matches!(result, Err(Error::Lost(_)), "{number}");
             assert_eq!(took, ms(988), "{number}");
             assert!(dropped.get(), "{number}: the closure's future should have been dropped");
         });
@@ -160,7 +160,7 @@ fn failing_extensions_are_retried_at_a_bounded_rate() {
             nodes.iter().for_each(|node| node.fail_next(usize::MAX, BackendErrorKind::Transient));
             runtime.sleep(s(60)).await;
         });
-        assert!(matches!(result.await, Err(Error::Lost(_))));
+        assert_matches!(result.await, Err(Error::Lost(_)));
         for requests in harness.requests() {
             assert!((6..=12).contains(&requests), "{requests} in one TTL");
         }
@@ -244,7 +244,7 @@ fn unpolled_using_method_extends_its_lock_until_max_hold(
         assert!(harness.cancel_after(ms(10), &mut using).await.is_none() && has_started.get());
         let other = harness.redlock();
         harness.sleep(2_500).await;
-        assert!(matches!(other.try_lock("x", s(1)).await, Err(Error::Contended(_))));
+        assert_matches!(other.try_lock("x", s(1)).await, Err(Error::Contended(_)));
         harness.sleep(3_500).await;
         assert_eq!(other.try_lock("x", s(1)).await.is_ok(), becomes_free);
     });
@@ -269,11 +269,11 @@ fn using_method_accepts_the_same_options_as_the_lock_method() {
         let redlock = harness.redlock();
         let other = redlock.lock("x", s(60)).await.unwrap();
         let (result, took) = harness.timed(redlock.using("x", s(1), |_| async {}).retry_count(0)).await;
-        assert!(matches!(&result, Err(Error::Contended(report)) if report.attempts == 1), "{result:?}");
+        assert_matches!(&result, Err(Error::Contended(report)) if report.attempts == 1);
         assert_eq!(took, ms(0), "a single attempt");
         let waiting = redlock.using("x", s(1), |_| async {}).retry_forever().acquire_timeout(s(5));
         let (result, took) = harness.timed(waiting).await;
-        assert!(matches!(result, Err(Error::Contended(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Contended(_)));
         assert!((ms(4_900)..=s(5)).contains(&took), "{took:?}");
         other.unlock().await.unwrap();
         // The manager backs off after it has held a lock for a long time. Wait until that backoff is over, so
@@ -283,7 +283,7 @@ fn using_method_accepts_the_same_options_as_the_lock_method() {
         let (runtime, ttl) = (harness.runtime.clone(), s(1));
         let held = redlock.using("x", ttl, |_| async move { runtime.sleep(s(60)).await }).max_hold(s(5));
         let (result, took) = harness.timed(held).await;
-        assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Lost(_)));
         assert!((ms(4_940)..=s(5)).contains(&took), "{took:?}");
         // Options can be set both before and after `.using(..)`.
         let late = redlock.lock("x", ttl).retry_count(2).using(|_| async { 1 }).retry_delay(ms(7));
@@ -320,7 +320,7 @@ fn using_method_loses_the_lock_when_the_maximum_hold_time_is_reached() {
             let request = harness.redlock().lock("x", ttl).max_hold(hold_limit);
             let (result, took) =
                 harness.timed(request.using(|_| async move { runtime.sleep(s(60)).await })).await;
-            assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+            assert_matches!(result, Err(Error::Lost(_)));
             assert!(took <= hold_limit && took >= hold_limit - ms(60), "TTL {ttl:?}: {took:?}");
         });
     }

@@ -3,7 +3,7 @@
 //! The tests cover unresponsive nodes, retry delays and `acquire_timeout`. They run on simulated time, so
 //! they can assert exact durations.
 
-use std::{future::IntoFuture, time::Duration};
+use std::{assert_matches, future::IntoFuture, time::Duration};
 
 use redlock_core::{BackendErrorKind, Error, LockBackend, MemoryBackend, UnlockOutcome};
 use redlock_tests::harness::{Harness, attempts, ms, outcome_codes, s};
@@ -54,7 +54,7 @@ fn attempt_that_depends_on_an_unresponsive_node_ends_at_the_node_timeout() {
         harness.nodes[1].set("x", "other", s(60));
         let (error, took) = harness.timed(harness.redlock().lock("x", s(10)).retry_count(0)).await;
         let error = error.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert_matches!(error, Error::Contended(_));
         assert_eq!(outcome_codes(&error), "xrg");
         assert!(
             (ms(1_000)..ms(1_500)).contains(&took),
@@ -75,7 +75,7 @@ fn no_quorum_error_arrives_in_time_and_names_the_failed_nodes() {
         let redlock = harness.redlock();
         let (error, took) = harness.timed(redlock.lock("x", s(10)).retry_count(3)).await;
         let error = error.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        assert_matches!(error, Error::NoQuorum(_));
         assert_eq!(attempts(&error), 4);
         assert!(took <= 4 * (ms(300) + ms(500)), "{took:?}");
         let text = error.to_string();
@@ -99,7 +99,7 @@ fn call_keeps_retrying_until_shortly_before_the_acquire_timeout() {
         }
         let request = harness.redlock().lock("x", s(10)).retry_forever().acquire_timeout(s(2));
         let (error, took) = harness.timed(request).await;
-        assert!(matches!(error, Err(Error::Contended(_))));
+        assert_matches!(error, Err(Error::Contended(_)));
         assert!((ms(1_490)..=ms(2_000)).contains(&took), "{took:?}");
 
         for node in &harness.nodes {
@@ -107,7 +107,7 @@ fn call_keeps_retrying_until_shortly_before_the_acquire_timeout() {
         }
         let request = harness.redlock().lock("x", s(10)).retry_forever().acquire_timeout(ms(1_200));
         let (error, took) = harness.timed(request).await;
-        assert!(matches!(error, Err(Error::NoQuorum(_))));
+        assert_matches!(error, Err(Error::NoQuorum(_)));
         assert!((ms(500)..=ms(1_200)).contains(&took), "{took:?}");
     });
 }
@@ -198,7 +198,7 @@ fn with_one_node_down_a_held_lock_is_reported_whichever_node_replies_first() {
             harness.nodes[slow].delay_replies(ms(5));
             let (error, took) = harness.timed(harness.redlock().try_lock("x", s(30))).await;
             let error = error.unwrap_err();
-            assert!(matches!(error, Error::Contended(_)), "{slow}: {error}");
+            assert_matches!(error, Error::Contended(_), "{slow}");
             assert_eq!(took, ms(5), "{slow}");
         });
     }
@@ -303,7 +303,7 @@ fn acquire_timeout_is_met_when_nodes_are_slow_or_stop_responding() {
             let ((error, took), ()) = tokio::join!(harness.timed(request), silence);
             // The nodes have been unresponsive for less than a node timeout, so the error is based on their
             // earlier refusals.
-            assert!(matches!(error, Err(Error::Contended(_))), "{error:?}");
+            assert_matches!(error, Err(Error::Contended(_)));
             assert!(took <= s(3), "{took:?}");
         });
         let harness = Harness::seeded(seed, 3);
@@ -378,7 +378,7 @@ fn zero_acquire_timeout_makes_a_single_attempt() {
         assert_eq!((lock.attempts(), lock.took()), (1, ms(20)));
         let (error, took) =
             harness.timed(harness.redlock().lock("x", s(10)).retry_forever().acquire_timeout(s(0))).await;
-        assert!(matches!(error, Err(Error::Contended(_))));
+        assert_matches!(error, Err(Error::Contended(_)));
         assert!(took <= ms(50), "{took:?}");
     });
 }
@@ -394,7 +394,7 @@ fn timed_out_call_reports_contention_even_with_a_node_down() {
             let request = harness.redlock().lock("x", s(30)).retry_forever().acquire_timeout(s(1));
             let (error, took) = harness.timed(request).await;
             let error = error.unwrap_err();
-            assert!(matches!(error, Error::Contended(_)), "{slow}: {error}");
+            assert_matches!(error, Error::Contended(_), "{slow}");
             assert!(took <= s(1), "{took:?}");
         });
     }
@@ -429,17 +429,17 @@ fn call_does_not_wait_for_an_unresponsive_node_once_a_majority_has_decided() {
             node.fail_next(1, BackendErrorKind::Rejected);
         }
         let (error, took) = harness.timed(lock.extend(s(10))).await;
-        assert!(matches!(error, Err(Error::Rejected(_))), "{error:?}");
+        assert_matches!(error, Err(Error::Rejected(_)));
         assert_eq!(took, ms(0), "rejected");
         let (error, took) = harness.timed(redlock.try_lock("x", s(10))).await;
-        assert!(matches!(error, Err(Error::Contended(_))), "{error:?}");
+        assert_matches!(error, Err(Error::Contended(_)));
         assert_eq!(took, ms(0), "contended");
         let (unlocked, took) = harness.timed(gone.unlock()).await;
-        assert!(matches!(unlocked, Err(Error::Lost(_))), "{unlocked:?}");
+        assert_matches!(unlocked, Err(Error::Lost(_)));
         assert_eq!(took, ms(0), "lost");
         harness.nodes[..2].iter().for_each(|node| node.remove("held"));
         let (error, took) = harness.timed(lock.extend(s(10))).await;
-        assert!(matches!(error, Err(Error::Lost(_))), "{error:?}");
+        assert_matches!(error, Err(Error::Lost(_)));
         assert_eq!(took, ms(0), "lost");
     });
 }
@@ -496,7 +496,7 @@ fn unlimited_retries_stop_on_permanent_errors_from_a_majority_even_with_a_node_d
         harness.nodes[2].delay_replies(ms(5));
         let call = harness.redlock().lock("x", s(10)).retry_forever().into_future();
         let error = harness.cancel_after(s(60), call).await.expect("the call should give up").unwrap_err();
-        assert!(matches!(error, Error::Rejected(_)), "{error}");
+        assert_matches!(error, Error::Rejected(_));
     });
 }
 

@@ -25,10 +25,10 @@ use redlock_tests::{
 
 use crate::in_memory::queue::task;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// A retry delay that is longer than any test. A waiter that acquires the lock sooner must have been
 /// notified.
-const NEVER: Duration = Duration::from_secs(24 * 3600);
+const NEVER: Duration = Duration::from_hours(24);
 
 /// Returns a lock manager whose retry delay is so long that only a release notification makes it retry.
 fn waiter(harness: &Harness) -> Redlock {

@@ -132,7 +132,7 @@ async fn dispatch_replies(
 macro_rules! version {
     ($name:ident, $version:literal, $error:literal) => {
         mod $name {
-            use std::time::Duration;
+            use std::{assert_matches, time::Duration};
 
             use redlock_redis_rs::{Error, LockParts, UnlockOutcome};
             use redlock_tests::harness::server::Server;
@@ -161,7 +161,7 @@ macro_rules! version {
                 });
                 assert_eq!(unlocked, UnlockOutcome::Released);
                 let refused = ours.try_lock("b", TTL).await.unwrap_err();
-                assert!(matches!(refused, Error::Contended(_)), "{refused}");
+                assert_matches!(refused, Error::Contended(_));
                 super::OtherClient::unlock(&theirs, held.unwrap()).await;
                 assert_eq!(acquire_ours(&ours, "b").await.unlock().await.unwrap(), UnlockOutcome::Released);
             }
@@ -194,4 +194,4 @@ version!(v5, 5, "ExecutionError");
 
 const INSTALL_HINT: &str =
     "these tests need Node.js 26 or newer, and `npm ci` in tests/interop, as `./tests/run` does";
-const DRIVER_TIMEOUT: Duration = Duration::from_secs(60);
+const DRIVER_TIMEOUT: Duration = Duration::from_mins(1);

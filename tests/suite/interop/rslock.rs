@@ -2,6 +2,7 @@
 //! differs from this library: multiple resource names, dropped guards and binary lock tokens.
 
 use std::{
+    assert_matches,
     collections::HashMap,
     future::poll_fn,
     pin::pin,
@@ -86,7 +87,7 @@ async fn rslock_joins_multiple_names_into_one_key() {
 
     let separate_keys = harness.ours().try_lock(["a", "b"], TTL).await.unwrap();
     let refused = harness.ours().try_lock("ab", TTL).await.unwrap_err();
-    assert!(matches!(refused, Error::Contended(_)), "{refused}");
+    assert_matches!(refused, Error::Contended(_));
     assert_eq!(separate_keys.unlock().await.unwrap(), UnlockOutcome::Released);
 
     without_timeouts(theirs.unlock(&held)).await;
@@ -106,7 +107,7 @@ async fn rslock_waits_for_our_lock_and_acquires_it_after_release() {
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     let guard = waiting.await.unwrap().unwrap();
     assert!(start.elapsed() < SOON, "{:?}", start.elapsed());
-    assert!(matches!(harness.ours().try_lock("a", TTL).await.unwrap_err(), Error::Contended(_)));
+    assert_matches!(harness.ours().try_lock("a", TTL).await.unwrap_err(), Error::Contended(_));
     without_timeouts(guard.release()).await;
     assert!(harness.wait_for_no_other_value("a", None).await);
 }
@@ -121,7 +122,7 @@ async fn our_lock_is_released_on_drop_but_an_rslock_lock_is_not() {
     let theirs = manager(&harness.servers).await;
     drop(without_timeouts(theirs.acquire("a", TTL)).await.unwrap());
     let refused = ours.try_lock("a", TTL).await.unwrap_err();
-    assert!(matches!(refused, Error::Contended(_)), "{refused}");
+    assert_matches!(refused, Error::Contended(_));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -110,4 +110,4 @@ fn deferring_a_task_is_harmless_outside_tokio_and_after_a_shutdown() {
     assert_eq!(handle.metrics().num_alive_tasks(), 0);
 }
 
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);

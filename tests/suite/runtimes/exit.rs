@@ -30,7 +30,7 @@ use tokio::{
 
 use super::child_process::assert_no_panic;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const SOON: Duration = Duration::from_secs(20);
 
 fn runtime(flavor: &str) -> Runtime {

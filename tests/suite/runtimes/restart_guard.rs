@@ -27,7 +27,7 @@ mod tokio_client;
 
 /// The TTL of all locks, and the `max_ttl`. It is so long that no lock expires during a test, and a restarted
 /// server stays under the guard.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const SOON: Duration = Duration::from_secs(20);
 const NAME: &str = "job";
 

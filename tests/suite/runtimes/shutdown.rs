@@ -16,7 +16,7 @@ use tokio::{
     task::LocalSet,
 };
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 /// The order in which a runtime drops its tasks varies, so each case is repeated.
 const RUNS: usize = 10;
 

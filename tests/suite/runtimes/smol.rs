@@ -3,6 +3,7 @@
 //! callers on smol keep working when that runtime shuts down or is blocked.
 
 use std::{
+    assert_matches,
     future::IntoFuture,
     thread,
     time::{Duration, Instant},
@@ -19,7 +20,7 @@ use smol::Timer;
 
 use crate::{cli::process::soon, servers::ordering::Background};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The time allowed for background work to finish.
 const SOON: Duration = Duration::from_secs(30);
 /// The time limit for one operation. It is long enough for a busy machine but shorter than the node timeout,
@@ -61,7 +62,7 @@ fn lock_can_be_acquired_extended_and_released() {
         let token = lock.token().as_str().to_owned();
         assert!(soon(|| everywhere(&servers, "a", Some(&token)) && everywhere(&servers, "b", Some(&token))));
         let refused = theirs.try_lock("b", TTL).await.unwrap_err();
-        assert!(matches!(refused, Error::Contended(_)), "{refused}");
+        assert_matches!(refused, Error::Contended(_));
         lock.extend(2 * TTL).await.unwrap();
         assert!(soon(|| servers.iter().all(|server| server.ttl("a") > Some(TTL))));
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);

@@ -25,7 +25,7 @@ use tokio::runtime::Builder;
 
 use super::child_process::assert_no_panic;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 /// A `TokioRuntime` whose unfinished tasks each hold a clone of `tasks`.
 #[derive(Debug)]

@@ -21,7 +21,7 @@ use tracing::Level;
 
 use super::child_process::in_child_process;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 
 thread_local! {

@@ -5,6 +5,7 @@
 //! is inside its `block_on` or because all of its workers are blocked.
 
 use std::{
+    assert_matches,
     future::IntoFuture,
     panic::resume_unwind,
     sync::mpsc::{RecvTimeoutError, channel},
@@ -23,7 +24,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::process::soon;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The node timeout of the tests that wait for a request to time out. The other tests use `SLACK`.
 const NODE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The tolerance for a busy machine.
@@ -99,7 +100,7 @@ impl Harness {
         let redlock = &self.redlock;
         let mut lock = redlock.lock("a", TTL).await.unwrap();
         let contended = redlock.lock("a", TTL).retry_count(1).retry_delay(Duration::from_millis(1)).await;
-        assert!(matches!(contended, Err(Error::Contended(_))), "{contended:?}");
+        assert_matches!(contended, Err(Error::Contended(_)));
         lock.extend(2 * TTL).await.unwrap();
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 
@@ -413,7 +414,7 @@ fn timeouts_still_work_after_the_runtime_that_created_the_manager_stalls_or_ends
         let call =
             harness.redlock.lock("a", TTL).retry_count(attempts - 1).retry_delay(delay).retry_jitter(delay);
         let error = current_thread().block_on(call.into_future()).unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        assert_matches!(error, Error::NoQuorum(_));
         let took = start.elapsed();
         assert!(took < attempts * (2 * delay + NODE_TIMEOUT) + SLACK, "{took:?}");
         drop(first);

@@ -2,7 +2,7 @@
 //! `locker` on real servers and verify that the listed permissions are sufficient, that each of them is
 //! necessary, and that a missing permission is reported with the server's error message.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_redis_rs::{
     BackendErrorKind, Error, KeyState, LockBackend, RedisBackend, Redlock, Resources, Token, TokioRuntime,
@@ -18,7 +18,7 @@ use redlock_tests::{
 };
 use rstest::rstest;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 /// The commands that `docs/servers.md` tells operators to grant.
 const COMMANDS: [&str; 7] = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+info"];
@@ -50,7 +50,7 @@ async fn documented_permissions_allow_locking_but_no_other_commands_or_keys() {
     lock.extend(2 * TTL).await.unwrap();
     let locks = Resources::from(["locks:a", "locks:c"]);
     let seen = node(&servers[0]).inspect(Inspect::new(&locks, SOON)).await.unwrap().reply;
-    assert!(matches!(&seen[..], [KeyState::Held { .. }, KeyState::Free]), "{seen:?}");
+    assert_matches!(&seen[..], [KeyState::Held { .. }, KeyState::Free]);
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     assert!(eventually(SOON, || everywhere(&servers, "locks:b", None)).await);
 
@@ -120,14 +120,14 @@ async fn user_without_scripts_can_lock_if_the_server_has_native_commands() {
         let locked = redlock.lock("locks:a", TTL).await;
         if removal.is_none() {
             let error = locked.unwrap_err();
-            assert!(matches!(error, Error::Rejected(_)), "{error}");
+            assert_matches!(error, Error::Rejected(_));
             assert!(error.to_string().contains("NOPERM") && error.to_string().contains("DELIFEQ"), "{error}");
             assert!(everywhere(&servers, "locks:a", None), "the user could not release this key");
             continue;
         }
         let mut lock = locked.unwrap();
         assert!(eventually(SOON, || everywhere(&servers, "locks:a", Some(lock.token().as_str()))).await);
-        assert!(matches!(lock.extend(TTL).await, Err(Error::Rejected(_))), "extending needs a script");
+        assert_matches!(lock.extend(TTL).await, Err(Error::Rejected(_)), "extending needs a script");
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         assert!(eventually(SOON, || everywhere(&servers, "locks:a", None)).await);
     }
@@ -156,7 +156,7 @@ async fn normal_use_causes_no_server_errors_or_acl_log_entries(
     let redlock = Redlock::builder(TokioRuntime::current()).nodes(nodes).build().unwrap();
     for _ in 0..2 {
         let mut lock = redlock.lock(["locks:a", "locks:b"], TTL).await.unwrap();
-        assert!(matches!(redlock.try_lock("locks:b", TTL).await, Err(Error::Contended(_))));
+        assert_matches!(redlock.try_lock("locks:b", TTL).await, Err(Error::Contended(_)));
         lock.extend(2 * TTL).await.unwrap();
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
         for request in [redlock.lock("locks:a", TTL).fenced(), redlock.lock("locks:a", TTL).shared()] {

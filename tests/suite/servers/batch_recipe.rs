@@ -1,7 +1,7 @@
 //! Tests the sample in the section "Batches" of docs/options.md. It needs real servers, because whether a
 //! batch yields depends on how the client library delivers replies.
 
-use std::{cell::Cell, future::pending, sync::Mutex, thread, time::Duration};
+use std::{assert_matches, cell::Cell, future::pending, sync::Mutex, thread, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redlock_core::{Error, Redlock, SmolRuntime};
@@ -92,7 +92,7 @@ async fn failed_release_of_an_item_does_not_fail_the_batch() {
 
     let result = redlock.using("batch", TTL, |_| run_batch(&redlock, names(1), work)).await;
 
-    assert!(matches!(&result, Ok(Ok(skipped)) if skipped.is_empty()), "{result:?}");
+    assert_matches!(&result, Ok(Ok(skipped)) if skipped.is_empty());
 }
 
 #[tokio::test]
@@ -110,7 +110,7 @@ async fn error_of_one_item_ends_the_batch_and_cancels_the_items_in_progress() {
 
     let result = timeout(SOON, run_batch(&redlock, names, work)).await.expect("the batch should end");
 
-    assert!(matches!(result, Err(Error::InvalidRequest(_))), "{result:?}");
+    assert_matches!(result, Err(Error::InvalidRequest(_)));
     redlock.idle().await;
     assert_eq!(server.command::<usize>(&["DBSIZE"]), 0);
 }
@@ -135,7 +135,7 @@ async fn assert_batch_stops_at_the_loss(redlock: &Redlock) {
     // The outer lock can expire between the library's check and the start of one item.
     let (in_time, late) = (in_time.get(), late.get());
     assert!(in_time > 0 && late <= 1, "{in_time} items began before the loss, and {late} after it");
-    assert!(matches!(&result, Err(Error::Lost(_))), "{result:?}");
+    assert_matches!(&result, Err(Error::Lost(_)));
 }
 
 fn names(count: usize) -> Vec<String> {

@@ -2,6 +2,7 @@
 //! because whether a batch yields depends on how the client library delivers replies.
 
 use std::{
+    assert_matches,
     sync::atomic::{AtomicUsize, Ordering::Relaxed},
     thread,
     time::Duration,
@@ -46,7 +47,7 @@ async fn using_stops_a_busy_batch_over_redis_rs() {
 
     let (in_time, late) = (in_time.into_inner(), late.into_inner());
     assert!(in_time > 0 && late <= MAX_LATE_ITEMS, "{in_time} items ran in time, and {late} after the loss");
-    assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Lost(_)));
 }
 
 const WIDTH: usize = 256;

@@ -4,6 +4,7 @@
 //! mistakes.
 
 use std::{
+    assert_matches,
     future::IntoFuture,
     time::{Duration, Instant},
 };
@@ -24,7 +25,7 @@ use crate::{
     servers::ordering::{Background, use_up_budget},
 };
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 const QUICK: Duration = Duration::from_secs(5);
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
@@ -63,7 +64,7 @@ async fn lock_works_across_three_clusters_as_three_nodes() {
     let mut lock = redlock.lock("a", TTL).await.unwrap();
     let token = Some(lock.token().as_str().to_owned());
     assert!(eventually(SOON, || clusters.iter().all(|cluster| cluster.get("a") == token)).await);
-    assert!(matches!(redlock.try_lock("a", TTL).await, Err(Error::Contended(_))));
+    assert_matches!(redlock.try_lock("a", TTL).await, Err(Error::Contended(_)));
     lock.extend(2 * TTL).await.unwrap();
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     assert!(eventually(SOON, || clusters.iter().all(|cluster| cluster.get("a").is_none())).await);
@@ -99,7 +100,7 @@ async fn assert_operations_work_across_slots(cluster: &Cluster, node: &(impl Loc
         let mut lock = redlock.lock(&names[..], TTL).await.unwrap();
         let token = Some(lock.token().as_str().to_owned());
         assert!(names.iter().all(|name| cluster.get(name) == token), "{names:?}");
-        assert!(matches!(redlock.try_lock(&names[0], TTL).await, Err(Error::Contended(_))));
+        assert_matches!(redlock.try_lock(&names[0], TTL).await, Err(Error::Contended(_)));
         lock.extend(2 * TTL).await.unwrap();
         let resources = Resources::from(&names[..]);
         let seen = node.inspect(Inspect::new(&resources, SOON)).await.unwrap();
@@ -139,7 +140,7 @@ async fn resources_in_different_slots_are_rejected_with_crossslot() {
     );
     assert!(names.iter().all(|name| cluster.get(name).is_none()));
     let failed = manager_of(open(&cluster)).lock(&names[..], TTL).await.unwrap_err();
-    assert!(matches!(&failed, Error::Rejected(report) if report.attempts == 1), "{failed}");
+    assert_matches!(&failed, Error::Rejected(report) if report.attempts == 1);
 }
 
 /// The first request after a slot has moved fails with `MOVED` and writes nothing. The next request goes to
@@ -260,7 +261,7 @@ async fn paused_primary_delays_only_its_own_slots_and_leaves_no_stale_keys() {
     for _ in 0..5 {
         let start = Instant::now();
         let failed = redlock.try_lock(&*keys[1], TTL).await.unwrap_err();
-        assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+        assert_matches!(failed, Error::NoQuorum(_));
         assert!(start.elapsed() < QUICK, "{:?}", start.elapsed());
         for key in [&keys[0], &keys[2]] {
             let start = Instant::now();
@@ -434,7 +435,7 @@ async fn listing_cluster_primaries_as_separate_nodes_is_rejected() {
                 .await
                 .expect("a rejected call should not retry")
                 .unwrap_err();
-            assert!(matches!(error, Error::Rejected(_)), "{error}");
+            assert_matches!(error, Error::Rejected(_));
             let text = error.to_string();
             assert!(text.contains(&format!("rejected: {code}")), "{adapter:?}: {text}");
             assert!(text.contains(remedy), "{adapter:?}: {text}");
@@ -455,7 +456,7 @@ async fn nonzero_database_number_is_rejected_on_a_cluster() {
         let lock = redlock.lock("a", TTL).retry_forever().into_future();
         let error =
             tokio::time::timeout(SOON, lock).await.expect("a rejected call should not retry").unwrap_err();
-        assert!(matches!(error, Error::Rejected(_)), "{adapter:?}: {error}");
+        assert_matches!(error, Error::Rejected(_), "{adapter:?}");
         // Valkey 9.0 and later can be configured with several databases in cluster mode, so they report an
         // index out of range instead.
         let reasons = ["not allowed in cluster mode", "DB index is out of range"];

@@ -1,7 +1,7 @@
 //! Tests how both adapters fail on a Cluster that cannot serve a request: the error names the likely cause,
 //! and a migrating slot causes no storm of requests.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_core::{Error, Redlock, TokioRuntime};
 use redlock_tests::{
@@ -10,7 +10,7 @@ use redlock_tests::{
 };
 use rstest::rstest;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 async fn manager(adapter: Adapter, cluster: &Cluster) -> Redlock {
     let client = match adapter {
@@ -61,7 +61,7 @@ async fn attempt_in_a_migrating_slot_costs_two_requests(
 
     let redlock = manager(adapter, &cluster).await;
     let error = redlock.try_lock("b", TTL).await.unwrap_err();
-    assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+    assert_matches!(error, Error::NoQuorum(_));
     tokio::time::timeout(s(30), redlock.idle()).await.expect("no release is retried");
     let errors: String = from.command(&["INFO", "errorstats"]);
     assert!(errors.contains("errorstat_ASK:count=2\r"), "{errors}");

@@ -11,7 +11,7 @@ use redlock_redis_rs::{
 };
 use redlock_tests::harness::{cluster::Cluster, server::eventually, sim_runtime::poll_once};
 
-const LONG: Duration = Duration::from_secs(600);
+const LONG: Duration = Duration::from_mins(10);
 const SOON: Duration = Duration::from_secs(20);
 
 fn token() -> Token {

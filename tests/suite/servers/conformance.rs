@@ -317,7 +317,7 @@ impl NodeControl for Masters<'_> {
 /// The extra time that the suite allows in its timing checks. This value and `TIMEOUT` exceed the defaults,
 /// so that a busy machine does not make a correct backend fail.
 const SLACK: Duration = Duration::from_secs(5);
-const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The Redis commands that count as lock requests in the output of `MONITOR`.
 const REQUESTS: [&str; 5] = ["EVAL", "EVALSHA", "SET", "DELIFEQ", "DELEX"];
 /// The text that is sent with `ECHO` to mark how far the output of `MONITOR` must be read.

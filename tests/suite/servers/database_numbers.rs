@@ -1,5 +1,7 @@
 //! Tests the rule in docs/production.md that every client must use the same database numbers.
 
+use std::assert_matches;
+
 use redlock_core::Error;
 use redlock_tests::harness::{adapter::Adapter, s, server::Server};
 use rstest::rstest;
@@ -19,7 +21,7 @@ async fn lock_excludes_only_clients_with_the_same_database_number(
     let lock = holder.lock("report", s(300)).await.unwrap();
 
     let refused = same.try_lock("report", s(300)).await;
-    assert!(matches!(refused, Err(Error::Contended(_))), "{refused:?}");
+    assert_matches!(refused, Err(Error::Contended(_)));
 
     let second_lock = different.try_lock("report", s(300)).await.unwrap();
     assert!(lock.is_valid() && second_lock.is_valid(), "both clients should hold the lock");

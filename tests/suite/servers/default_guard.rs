@@ -12,7 +12,7 @@ use redlock_tests::harness::{
 use rstest::rstest;
 use tokio::runtime::Builder;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 

@@ -4,7 +4,7 @@
 //! Most tests list one real server as both `127.0.0.1` and `localhost`, and add a third node at a port where
 //! nothing listens. An attempt can then succeed only if the server's vote is wrongly counted twice.
 
-use std::{future::IntoFuture, time::Duration};
+use std::{assert_matches, future::IntoFuture, time::Duration};
 
 use redlock_redis_rs::{
     Error, LockBackend, NodeOutcome, Redlock, SmolRuntime, TokioRuntime, UnlockOutcome, node::Inspect,
@@ -17,7 +17,7 @@ use redlock_tests::{
 
 use crate::cli::process::{CommandLine, is_removed_soon};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 
@@ -35,7 +35,7 @@ fn manager(adapter: Adapter, urls: [String; 3]) -> Redlock {
 
 /// Asserts that an attempt failed because one of the two nodes for `server` was rejected as a duplicate.
 fn assert_one_vote(error: &Error, server: &Server) {
-    assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+    assert_matches!(error, Error::NoQuorum(_));
     let replies = &error.report().unwrap().replies;
     let granted = replies.iter().filter(|node| matches!(node.outcome, NodeOutcome::Granted));
     assert_eq!(granted.count(), 1, "{error}");
@@ -136,7 +136,7 @@ async fn node_loses_its_vote_when_redirected_to_the_server_of_another_node() {
         moving.cut();
         // Allow one retry, because the first request may fail on the broken connection.
         let error = redlock.lock(&*resource, TTL).retry_count(1).await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        assert_matches!(error, Error::NoQuorum(_));
         assert!(error.to_string().contains("rejected: the same server as "), "{error}");
     }
 }

@@ -3,7 +3,7 @@
 //! problem, such as a server that is out of memory, must be retried and end in `Error::NoQuorum`. In both
 //! cases the error must include the server's message.
 
-use std::{error::Error as _, fs, thread, time::Duration};
+use std::{assert_matches, error::Error as _, fs, thread, time::Duration};
 
 use redlock_core::{BackendErrorKind, Error, NodeOutcome, Redlock, UnlockOutcome};
 use redlock_tests::{
@@ -12,7 +12,7 @@ use redlock_tests::{
 };
 use rstest::rstest;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The longest time that a test waits for background work, such as a release.
 const SOON: Duration = Duration::from_secs(10);
 
@@ -63,7 +63,7 @@ async fn wrong_or_missing_password_on_a_majority_is_rejected_without_retry(
             .await
             .expect("a rejected call should not retry")
             .expect_err("rejected");
-        assert!(matches!(failed, Error::Rejected(_)), "{failed}");
+        assert_matches!(failed, Error::Rejected(_));
         let is_free = || everywhere(&servers, "a", None);
         assert!(eventually(SOON, is_free).await, "the key remains on the node that granted it");
     }
@@ -164,7 +164,7 @@ async fn key_of_another_type_is_rejected_and_left_unchanged(#[values(RedisRs, Fr
     servers.iter().for_each(|server| make_list(server, "a"));
     assert_rejected_without_retry(&redlock, &["WRONGTYPE"]).await;
     let failed = redlock.try_lock(["b", "a"], TTL).await.unwrap_err();
-    assert!(matches!(failed, Error::Rejected(_)), "{failed}");
+    assert_matches!(failed, Error::Rejected(_));
     assert!(servers.iter().all(|server| is_list(server, "a")));
     assert!(eventually(SOON, || everywhere(&servers, "b", None)).await);
 }
@@ -192,7 +192,7 @@ async fn release_skips_a_key_that_changed_type_and_removes_the_other_keys(
             drop(lock);
         } else {
             let failed = lock.unlock().await.unwrap_err();
-            assert!(matches!(failed, Error::Lost(_)), "{failed}");
+            assert_matches!(failed, Error::Lost(_));
         }
         for name in ["a", "c"] {
             assert!(eventually(SOON, || everywhere(&servers, name, None)).await, "{name}");
@@ -220,7 +220,7 @@ async fn unlock_reports_the_loss_if_the_only_key_changed_type(#[values(RedisRs, 
         make_list(server, "a");
     }
     let failed = lock.unlock().await.unwrap_err();
-    assert!(matches!(failed, Error::Lost(_)), "{failed}");
+    assert_matches!(failed, Error::Lost(_));
     assert!(servers.iter().all(|server| is_list(server, "a")));
 }
 
@@ -404,7 +404,7 @@ async fn a_server_that_still_loads_its_data_fails_transiently(#[values(RedisRs, 
     let loads = || server.try_command::<()>(&["PING"]).is_err_and(|error| error.code() == Some("LOADING"));
     assert!(eventually(SOON, loads).await, "the server never replied LOADING");
     let failed = redlock.lock("a", TTL).retry_count(1).await.unwrap_err();
-    assert!(matches!(&failed, Error::NoQuorum(report) if report.attempts == 2), "{failed}");
+    assert_matches!(&failed, Error::NoQuorum(report) if report.attempts == 2);
     assert!(mentions(&failed, "LOADING"), "{failed}");
 
     server.command::<()>(&["CONFIG", "SET", "key-load-delay", "0"]);

@@ -1,6 +1,7 @@
 //! Tests that a server which evicts keys cannot vote on new locks, unless eviction is allowed.
 
 use std::{
+    assert_matches,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -15,7 +16,7 @@ use redlock_tests::harness::{
     server::{Server, eventually},
 };
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 pub(crate) const EVICTS: [&str; 4] = ["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"];
@@ -53,7 +54,7 @@ async fn keys_on_an_evicting_server_do_not_hide_its_rejection() {
     let redlock = Adapter::RedisRs.manager([&server]).node_timeout(SOON).build().unwrap();
     for request in [redlock.lock("x", TTL), redlock.lock_any(["x"], TTL).max_attempts(1)] {
         let error = request.await.unwrap_err();
-        assert!(matches!(error, Error::Rejected(_)), "{error}");
+        assert_matches!(error, Error::Rejected(_));
     }
 }
 

@@ -3,7 +3,7 @@
 //! failed attempt leaves no stale key, which would block other clients until it expires.
 
 use std::{
-    thread,
+    assert_matches, thread,
     time::{Duration, Instant},
 };
 
@@ -11,7 +11,7 @@ use redlock_core::{Error, LossCause, Redlock, UnlockOutcome};
 use redlock_tests::harness::server::{Server, eventually, everywhere, manager};
 
 /// A TTL that is long enough that no key expires during a test.
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The longest time that a test waits for background work, such as a release.
 const SOON: Duration = Duration::from_secs(30);
 /// The time limit for an operation that must not wait for a faulty node. It is long enough for healthy nodes
@@ -90,7 +90,7 @@ async fn held_lock_is_reported_as_contended_despite_a_dead_minority() {
     servers[0].kill();
     for _ in 0..20 {
         let refused = redlock.try_lock("a", TTL).await.unwrap_err();
-        assert!(matches!(refused, Error::Contended(_)), "{refused}");
+        assert_matches!(refused, Error::Contended(_));
     }
 }
 
@@ -123,7 +123,7 @@ async fn manager_recovers_when_a_majority_restarts_with_its_data() {
     servers[..2].iter_mut().for_each(Server::kill);
     for _ in 0..3 {
         let failed = redlock.try_lock("a", TTL).await.unwrap_err();
-        assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+        assert_matches!(failed, Error::NoQuorum(_));
     }
     servers[..2].iter_mut().for_each(Server::restart);
     let lock = assert_quick("lock", redlock.lock("a", TTL).retry_count(1)).await.unwrap();
@@ -174,7 +174,7 @@ async fn lock_survives_a_restart_of_servers_with_persistence() {
     servers.iter_mut().for_each(Server::restart);
     assert!(everywhere(&servers, "a", Some(&token)));
     assert!(servers.iter().all(|server| server.ttl("a").unwrap() <= TTL));
-    assert!(matches!(redlock.try_lock("a", TTL).await, Err(Error::Contended(_))));
+    assert_matches!(redlock.try_lock("a", TTL).await, Err(Error::Contended(_)));
     lock.extend(2 * TTL).await.unwrap();
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     assert!(eventually(SOON, || everywhere(&servers, "a", None)).await);
@@ -215,7 +215,7 @@ async fn extension_reports_lost_when_a_majority_lost_the_key() {
         }
         for _ in 0..2 {
             let lost = lock.extend(TTL).await.unwrap_err();
-            assert!(matches!(lost, Error::Lost(_)), "{lost}");
+            assert_matches!(lost, Error::Lost(_));
         }
         assert!(!lock.is_valid());
         redlock.lock("behind", TTL).await.unwrap().forget();
@@ -223,7 +223,7 @@ async fn extension_reports_lost_when_a_majority_lost_the_key() {
         assert!(everywhere(&servers[..2], "a", None), "the keys of a lost lock were restored");
         assert!(everywhere(&servers[2..], "a", Some(&token)), "the key was deleted before the unlock");
         if unlock {
-            assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+            assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
         } else {
             drop(lock);
         }

@@ -23,8 +23,8 @@ use redlock_tests::{
     harness::server::{Server, eventually},
 };
 
-const TTL: Duration = Duration::from_secs(60);
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const TTL: Duration = Duration::from_mins(1);
+const DAY: Duration = Duration::from_hours(24);
 const SOON: Duration = Duration::from_secs(10);
 /// The highest fencing token. Lua numbers are doubles, which cannot represent all larger integers exactly.
 const MAX_FENCE: u64 = (1 << 53) - 1;

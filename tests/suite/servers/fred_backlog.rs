@@ -20,7 +20,7 @@ use redlock_tests::{
 };
 
 /// A TTL that is long enough that no key expires during a test.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 async fn over_a_client(url: &str) -> FredBackend {
     let mut builder = Builder::from_config(Config::from_url(url).unwrap());

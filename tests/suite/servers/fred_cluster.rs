@@ -2,7 +2,7 @@
 //! straight to the primary that owns the key's slot, and that the node copes with a slot migration and a
 //! failover. `cluster.rs` has the tests for redis-rs.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_core::{Error, Redlock, TokioRuntime, UnlockOutcome};
 use redlock_fred::{
@@ -13,7 +13,7 @@ use redlock_tests::{harness::cluster::Cluster, harness::server::Server};
 
 use super::cluster::recovers_from_a_hung_primary;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// Starts a Cluster of two primaries, each with half of the slots.
 fn start() -> Cluster {
@@ -91,7 +91,7 @@ async fn locking_fails_during_a_slot_migration_and_works_afterwards() {
         // While the slot migrates, the old owner replies `ASK`. fred does not follow that redirection, so the
         // call fails, but the node must remain usable.
         let failed = redlock.lock(name, TTL).retry_count(1).await.unwrap_err();
-        assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+        assert_matches!(failed, Error::NoQuorum(_));
         assert!(failed.to_string().contains("being moved"), "{failed}");
         for server in [to, from] {
             server.command::<()>(&["CLUSTER", "SETSLOT", &slot, "NODE", &ids[1]]);

@@ -2,7 +2,7 @@
 //! order, and some commands of the application make it skip a reply or count one too many. Each test shifts
 //! the replies in this way on a client that the application shares with a node, and then tries a held lock.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use futures_util::future::join_all;
 use redlock_core::{
@@ -16,7 +16,7 @@ use redlock_fred::{
 use redlock_tests::harness::{s, server::Server};
 use rstest::rstest;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 /// Returns a server on which another client holds the lock `held`, and a client that is connected to it.
 async fn start() -> (Server, Client) {
@@ -102,7 +102,7 @@ async fn contention_over_the_applications_client_causes_no_other_error() {
         for _ in 0..100 {
             match redlock.try_lock("contended", TTL).await {
                 Ok(lock) => drop(lock.unlock().await.unwrap()),
-                Err(error) => assert!(matches!(error, Error::Contended(_)), "{error}"),
+                Err(error) => assert_matches!(error, Error::Contended(_)),
             }
         }
     };

@@ -13,7 +13,7 @@ use rstest::rstest;
 
 use crate::connections::requests::proxy_to;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 
 fn start_sentinel(primary: &Server, more_config: &str) -> Server {
     Server::start_sentinel(&format!(

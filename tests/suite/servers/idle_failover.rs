@@ -16,7 +16,7 @@ use redlock_tests::{
 };
 use rstest::rstest;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 /// The upper limit of a lock manager's reconnection backoff.
 const MAX_RECONNECT_BACKOFF: Duration = Duration::from_millis(500);
 

@@ -10,7 +10,7 @@ use redlock_tests::harness::{
 };
 use rstest::rstest;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 
 /// Starts a server with a user whose common ACL rule forbids `INFO`, and returns that user's URL too.

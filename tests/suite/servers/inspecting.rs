@@ -1,7 +1,7 @@
 //! Tests `inspect`, which reports who holds a key without changing anything on the server. The tests cover
 //! both the reply of a single node and the result that a lock manager combines from a majority of its nodes.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_redis_rs::{
     BackendErrorKind, Error, KeyState, LockBackend, MemoryBackend, RedisBackend, Resources, Token,
@@ -10,7 +10,7 @@ use redlock_redis_rs::{
 };
 use redlock_tests::harness::server::{Server, manager};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
@@ -55,7 +55,7 @@ async fn inspect_reports_the_holder_only_while_a_majority_replies() {
     let lock = redlock.lock("x", TTL).await.unwrap();
     servers[0].pause();
     let state = redlock.inspect("x").await.unwrap();
-    assert!(matches!(&state, KeyState::Held { holder, .. } if holder == lock.token().prefix()), "{state:?}");
+    assert_matches!(&state, KeyState::Held { holder, .. } if holder == lock.token().prefix());
     servers[0].resume();
     servers[1].kill();
     servers[2].kill();

@@ -15,7 +15,7 @@ use redlock_tests::harness::{
 use rstest::rstest;
 use tokio::{runtime::Builder, sync::oneshot};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 
 fn manager_of(node: impl LockBackend) -> Redlock {

@@ -2,7 +2,7 @@
 //! tests read the keys directly from the servers to check the effect of each operation. Some also use
 //! `MONITOR` to check how many commands an operation sends.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_core::{Error, Redlock, UnlockOutcome};
 use redlock_tests::{
@@ -14,7 +14,7 @@ use rstest::rstest;
 
 /// A TTL that is long enough that no key expires during a test. The default node timeout is 5% of the TTL, so
 /// requests do not time out either.
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The longest time that a test waits for background work, such as a release.
 const SOON: Duration = Duration::from_secs(10);
 
@@ -32,7 +32,7 @@ async fn lock_extend_and_unlock_work_with_one_to_five_nodes() {
         assert!(eventually(SOON, || everywhere(&servers, "a", Some(&token))).await, "{nodes} nodes");
 
         let refused = theirs.try_lock("a", TTL).await.unwrap_err();
-        assert!(matches!(refused, Error::Contended(_)), "{nodes} nodes: {refused}");
+        assert_matches!(refused, Error::Contended(_), "{nodes} nodes");
         assert!(everywhere(&servers, "a", Some(&token)), "{nodes} nodes");
 
         lock.extend(2 * TTL).await.unwrap();
@@ -72,7 +72,7 @@ async fn multi_resource_lock_acquires_all_resources_or_none() {
     let before = changes();
     for overlapping in [["b", "c"], ["c", "a"]] {
         let refused = theirs.try_lock(overlapping, TTL).await.unwrap_err();
-        assert!(matches!(refused, Error::Contended(_)), "{refused}");
+        assert_matches!(refused, Error::Contended(_));
         assert!(everywhere(&servers, "c", None), "{overlapping:?}");
     }
     assert_eq!(changes(), before, "a refused attempt must not write a key");
@@ -162,7 +162,7 @@ async fn unlocking_a_deleted_lock_reports_the_loss_with_one_command_per_node() {
         server.command::<()>(&["DEL", "a"]);
     }
     recording.commands().await;
-    assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+    assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
     assert_eq!(recording.commands().await, [[release]; 3]);
     assert_eq!(recording.commands().await, [[""; 0]; 3], "no release should be retried later");
 }
@@ -205,7 +205,7 @@ async fn resource_names_are_used_as_keys_byte_for_byte(#[values(RedisRs, Fred)] 
     let token = lock.token().as_str();
     for name in names {
         assert!(eventually(SOON, || everywhere(&servers, name, Some(token))).await, "{name:?}");
-        assert!(matches!(redlock.try_lock(name, TTL).await, Err(Error::Contended(_))), "{name:?}");
+        assert_matches!(redlock.try_lock(name, TTL).await, Err(Error::Contended(_)), "{name:?}");
     }
     assert_eq!(servers[0].command::<usize>(&["DBSIZE"]), names.len());
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);

@@ -2,12 +2,12 @@
 //! manager's `key_prefix`, if any, followed by the resource name. With `min_hold`, the keys remain after an
 //! early unlock.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_core::UnlockOutcome;
 use redlock_tests::harness::server::{Server, eventually, everywhere, manager};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The longest time that a test waits for background work, such as a release.
 const SOON: Duration = Duration::from_secs(10);
 
@@ -56,7 +56,7 @@ async fn keys_remain_for_the_minimum_hold_time_after_the_manager_is_dropped() {
     let redlock = manager(&servers).node_timeout(SOON).build().unwrap();
     let lock = redlock.lock("a", Duration::from_secs(5)).min_hold(TTL).await.unwrap();
     let token = lock.token().as_str().to_owned();
-    assert!(matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. }));
+    assert_matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. });
     drop(redlock);
     assert!(eventually(SOON, || everywhere(&servers, "a", Some(&token))).await);
     for server in &servers {

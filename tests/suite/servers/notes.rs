@@ -2,7 +2,7 @@
 //! stored in a separate key next to the lock's key. The tests read and write these keys directly to check the
 //! format, expiry and hash slot of a note, and that writing a note never overwrites unrelated data.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use redlock_core::{
     BackendError, BackendErrorKind, Error, KeyState, LockBackend, Note, Redlock, Resources, Token,
@@ -18,7 +18,7 @@ use redlock_tests::{
     harness::server::{Server, eventually, everywhere, manager},
 };
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 /// Resource names that test how a note's key is derived, most of them with braces in different positions.
 const NAMES: [&str; 8] = ["a", "{a}", "a{b", "a{b}c{d}", "x:{a}", "{{a}}", "a b\n", "\u{e4}"];
@@ -73,7 +73,7 @@ async fn note_describing_the_holder_lives_exactly_as_long_as_its_lock() {
         assert!(eventually(SOON, || servers.iter().all(notes_are_extended)).await);
 
         let error = redlock.try_lock(names, TTL).await.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert_matches!(error, Error::Contended(_));
         assert_eq!(error.report().unwrap().holder_note(), Some("build-3 pid 42: \u{e9}t\u{e9}"), "{error}");
         let other = manager(&servers).build().unwrap();
         let error = other.try_lock(names, TTL).await.unwrap_err();
@@ -196,7 +196,7 @@ async fn note_from_a_server_is_escaped_and_truncated() {
     }
     let redlock = manager(&servers).note("who").build().unwrap();
     let error = redlock.try_lock("x", TTL).await.unwrap_err();
-    assert!(matches!(&error, Error::Contended(report) if report.holder.is_none()), "{error}");
+    assert_matches!(&error, Error::Contended(report) if report.holder.is_none());
 
     let long = format!("note another  \u{1b}[2J\n{}", "x".repeat(10_000));
     servers.iter().for_each(|server| server.command::<()>(&["SET", "{x}:note", &long]));
@@ -223,7 +223,7 @@ async fn locks_work_without_permission_for_note_keys() {
         let node = Adapter::RedisRs.open(&url(&servers[0]));
         let resources = "locks:a".into();
         let inspect = Inspect::new(&resources, SOON);
-        assert!(matches!(&node.inspect(inspect).await.unwrap().reply[..], [KeyState::Held { .. }]));
+        assert_matches!(&node.inspect(inspect).await.unwrap().reply[..], [KeyState::Held { .. }]);
         if shown {
             assert!(eventually(SOON, || servers[0].get("{locks:a}:note").is_some()).await);
             assert_eq!(read_notes(&node, "locks:a").await, [Some("who".to_owned())]);
@@ -242,7 +242,7 @@ async fn locks_work_without_permission_for_note_keys() {
             );
         }
         let error = redlock.try_lock("locks:a", TTL).await.unwrap_err();
-        assert!(matches!(error, Error::Contended(_)), "{error}");
+        assert_matches!(error, Error::Contended(_));
         assert_eq!(error.report().unwrap().holder_note(), shown.then_some("who"), "{error}");
         lock.extend(TTL).await.unwrap();
         lock.unlock().await.unwrap();

@@ -15,8 +15,8 @@ use std::{
 use redlock_core::{BoxFuture, LockBackend, Redlock, Runtime, TokioRuntime};
 use redlock_tests::{harness::adapter::Adapter, harness::server::Server, harness::sim_runtime::poll_once};
 
-const TTL: Duration = Duration::from_secs(600);
-const MAX_WAIT: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(10);
+const MAX_WAIT: Duration = Duration::from_mins(1);
 const CANCELLED_CALLS: usize = 100;
 
 /// Builds lock managers whose timers never fire, and tracks their background tasks. Without timers, a manager

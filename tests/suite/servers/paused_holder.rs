@@ -2,7 +2,7 @@
 //! The test starts itself as a child process, which holds the lock and is stopped with SIGSTOP.
 
 use std::{
-    env,
+    assert_matches, env,
     future::poll_fn,
     io::{Read as _, Write as _},
     mem,
@@ -24,7 +24,7 @@ use tokio::{
 };
 
 const TTL: Duration = Duration::from_secs(2);
-const SOON: Duration = Duration::from_secs(60);
+const SOON: Duration = Duration::from_mins(1);
 /// The environment variable that passes the addresses of the store and of the server to the child process.
 const CHILD_PROCESS_VARIABLE: &str = "REDLOCK_TEST_PAUSED_HOLDER";
 
@@ -75,5 +75,5 @@ async fn hold_lock_and_write(store: &str, url: &str) {
         store.write_all(&[2]).unwrap();
     });
     let result = job.acquire_timeout(SOON).await;
-    assert!(matches!(result, Err(Error::Lost(_))), "{result:?}");
+    assert_matches!(result, Err(Error::Lost(_)));
 }

@@ -13,7 +13,7 @@ use std::{
 use redlock_tests::harness::server::{Server, manager};
 
 /// A TTL long enough that no lock expires during the test, even on a busy machine.
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const TASKS: u32 = 16;
 /// The total number of times that the tasks acquire the lock.
 const TURNS: u32 = 200;

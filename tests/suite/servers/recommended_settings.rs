@@ -1,7 +1,7 @@
 //! Starts a server with the configuration block of docs/servers.md, and checks what the page promises for it.
 //! Each test of locks uses one server, so that no other server can hide a lost key.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_core::{Error, UnlockOutcome};
 use redlock_tests::harness::{
@@ -40,10 +40,10 @@ async fn every_kind_of_lock_and_the_fencing_counter_survive_a_crash(
 
     for name in ["plain", "fenced", "first", "second", "spare", "shared"] {
         let attempt = competitor.try_lock(name, TTL).await;
-        assert!(matches!(attempt, Err(Error::Contended(_))), "{name}: {attempt:?}");
+        assert_matches!(attempt, Err(Error::Contended(_)), "{name}");
     }
     let attempt = competitor.semaphore("permits", 1).lock(TTL).retry_count(0).await;
-    assert!(matches!(attempt, Err(Error::Contended(_))), "{attempt:?}");
+    assert_matches!(attempt, Err(Error::Contended(_)));
     assert_eq!(server.get("{locks:fenced}:fence").unwrap(), "5000000000000001");
     for mut lock in locks {
         lock.extend(TTL).await.unwrap();
@@ -207,5 +207,5 @@ fn assert_nothing_was_denied(server: &Server) {
 }
 
 const PAGE: &str = include_str!("../../../docs/servers.md");
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,6 +4,7 @@
 //! probes with a proxy, and use fake servers that refuse probes.
 
 use std::{
+    assert_matches,
     future::IntoFuture as _,
     time::{Duration, Instant},
 };
@@ -54,7 +55,7 @@ async fn restarted_servers_cannot_vote_until_max_ttl_has_passed() {
             match redlock.try_lock("a", MAX_TTL).await {
                 Ok(_) => assert!(restarted.elapsed() >= MAX_TTL, "a restarted server has voted"),
                 Err(error) if guarded_nodes(&error) > 0 => {
-                    assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+                    assert_matches!(error, Error::NoQuorum(_));
                     break;
                 }
                 Err(_) => {}
@@ -164,7 +165,7 @@ async fn server_with_unknown_uptime_votes_only_if_explicitly_allowed() {
         let urls = || servers.iter().map(|server| format!("redis://locker:secret@{}", server.address()));
         let builder = || adapter.manager_of(urls()).max_ttl(MAX_TTL).node_timeout(SOON);
         let error = builder().build().unwrap().lock("a", MAX_TTL).await.unwrap_err();
-        assert!(matches!(error, Error::Rejected(_)), "{error}");
+        assert_matches!(error, Error::Rejected(_));
         let text = "or accept that risk with `unknown_uptime_votes()`";
         assert!(["add +info", text].iter().all(|part| error.to_string().contains(part)), "{error}");
         assert!(
@@ -192,7 +193,7 @@ async fn uptime_is_unknown_if_the_server_forbids_info_in_scripts() {
         let builder = || adapter.manager_of([server.url()]).node_timeout(SOON);
         let error = builder().max_ttl(MAX_TTL).build().unwrap().try_lock("a", MAX_TTL).await.unwrap_err();
         let text = error.to_string();
-        assert!(matches!(error, Error::Rejected(_)), "{adapter:?}: {error}");
+        assert_matches!(error, Error::Rejected(_), "{adapter:?}");
         assert!(text.contains("forbids INFO in scripts") && !text.contains("+info"), "{adapter:?}: {error}");
         for builder in [builder(), builder().max_ttl(MAX_TTL).unknown_uptime_votes()] {
             builder.build().unwrap().try_lock("a", MAX_TTL).await.unwrap().unlock().await.unwrap();

@@ -6,7 +6,7 @@ use std::{future::IntoFuture, time::Duration};
 use redlock_core::{Lock, LockRequest, Note, Redlock, UnlockOutcome};
 use redlock_tests::harness::server::{Server, manager};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const PAGE: &str = include_str!("../../../docs/connections.md");
 
 /// A function that turns a plain request into a request for a particular kind of lock.
@@ -34,7 +34,7 @@ async fn commands_sent_to_a_server_match_the_documentation() {
     };
     let assert_documented = |what: &str, names: &[String]| {
         let start = format!("| {what} | `");
-        let row = PAGE.lines().find_map(|line| line.strip_prefix(&start)?.strip_suffix("` |"));
+        let row = PAGE.lines().find_map(|line| line.strip_circumfix(&start, "` |"));
         let row = row.unwrap_or_else(|| panic!("docs/connections.md has no row for {what}"));
         // The page lists the commands for Redis 7.0 and later. Redis 6.2 gets `EVAL` instead of `SET` and
         // `EVALSHA`, and its `MONITOR` does not show `HELLO` and `CLIENT`.

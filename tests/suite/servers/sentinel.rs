@@ -3,7 +3,10 @@
 //! the client switches to the promoted replica. The others cover credentials, permissions and unavailable
 //! Sentinels.
 
-use std::time::{Duration, Instant};
+use std::{
+    assert_matches,
+    time::{Duration, Instant},
+};
 
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, Error, LockBackend, LossCause, RedisBackend, Redlock, SmolRuntime, Token,
@@ -21,7 +24,7 @@ use redlock_tests::{
     harness::sim_runtime::poll_once,
 };
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 /// Longer than a stall of a busy machine, but short enough to wait for when the master hangs.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -99,7 +102,7 @@ async fn client_switches_to_the_new_master_after_a_crash() {
 
     watched.servers[0].kill();
     let failed = redlock.try_lock("new", TTL).await.unwrap_err();
-    assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+    assert_matches!(failed, Error::NoQuorum(_));
     watched.detect_failure();
     wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     lock.extend(TTL).await.expect("the lock was replicated to the new master");
@@ -142,7 +145,7 @@ async fn client_switches_to_the_new_master_when_the_old_one_hangs() {
     watched.servers[0].pause();
     // The kernel keeps the paused server's connection open, so the client sees only a timeout.
     let failed = redlock.try_lock("new", TTL).await.unwrap_err();
-    assert!(matches!(failed, Error::NoQuorum(_)), "{failed}");
+    assert_matches!(failed, Error::NoQuorum(_));
     watched.detect_failure();
     wait_until_new_master_is_used(&redlock, &watched, SOON).await;
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
@@ -160,7 +163,7 @@ async fn unlock_reports_the_loss_if_a_failover_lost_the_lock() {
     watched.servers[0].kill();
     watched.detect_failure();
     wait_until_new_master_is_used(&redlock, &watched, SOON).await;
-    assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+    assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
 }
 
 /// No request has noticed the crash, so the release is sent twice, and the second try reaches the new master.

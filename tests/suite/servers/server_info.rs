@@ -17,7 +17,7 @@ use redlock_tests::{
     harness::sim_runtime::poll_once,
 };
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 

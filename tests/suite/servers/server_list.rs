@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use redlock_tests::{harness::adapter::Adapter, harness::server::Server};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 
 /// Returns the number of cases in which a client with the `old` list and a client with the `new` list both
 /// acquire a lock. There is one case for each set of servers that the first client can miss. Each letter in a

@@ -2,7 +2,7 @@
 //! cannot show: ACL permissions, the script cache, memory limits, and the extra keys that a shared lock uses.
 //! `{name}:read-locks` lists the readers, and `{name}:read-waits` blocks new readers while a writer waits.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_core::{
     Error, Redlock, Resources, Token,
@@ -14,7 +14,7 @@ use redlock_tests::{
     harness::server::{ReservedPort, Server, eventually, everywhere},
 };
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
 /// The ACL permissions that `docs/servers.md` lists for shared locks.
@@ -135,7 +135,7 @@ async fn unrelated_values_at_reader_keys_are_never_overwritten() {
     // The `read-locks` key is needed only once there are two readers, so the first reader still succeeds.
     let reading = redlock.lock("pages", TTL).shared().await.unwrap();
     let second = redlock.try_lock("pages", TTL).shared().await;
-    assert!(matches!(second, Err(Error::Rejected(_))), "{second:?}");
+    assert_matches!(second, Err(Error::Rejected(_)));
     reading.unlock().await.unwrap();
     redlock.lock("pages", TTL).await.unwrap().unlock().await.unwrap();
     for key in ["{index}:read-waits", "{pages}:read-locks"] {
@@ -302,7 +302,7 @@ async fn reader_cannot_overwrite_a_reader_set_with_another_of_its_names() {
         let mut first = redlock.lock("index", TTL).shared().await.unwrap();
         for names in [["index", "{index}:read-locks"], ["{index}:read-locks", "index"]] {
             let error = redlock.try_lock(names, TTL).shared().await.unwrap_err();
-            assert!(matches!(error, Error::Rejected(_)), "{adapter:?}: {error}");
+            assert_matches!(error, Error::Rejected(_), "{adapter:?}");
             assert!(
                 error.to_string().contains("both a lock name and the reader set"),
                 "{adapter:?}: {error}"

@@ -14,9 +14,9 @@ use redlock_tests::harness::{
 use rstest::rstest;
 use tokio::sync::watch;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 /// The timeout for events that must happen eventually. It is generous because the machine may be busy.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 /// A node that sends reads and extensions only after the gate has opened.
 #[derive(Debug)]

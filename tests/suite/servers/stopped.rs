@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use redlock_tests::harness::server::{Server, eventually, manager};
 
 /// A TTL long enough that no key expires during the test.
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 /// How long the cleanup may take. The limit is generous because the client retries pending releases one at a
 /// time, and pauses for up to a second after each failure.
-const CLEANUP_TIMEOUT: Duration = Duration::from_secs(120);
+const CLEANUP_TIMEOUT: Duration = Duration::from_mins(2);
 const NODE_TIMEOUT: Duration = Duration::from_millis(100);
 /// The minimum time for which the server is paused. It is long enough for the client to abandon the
 /// unresponsive connection. The buffered requests can then end at any point, for example between an acquire

@@ -3,7 +3,7 @@
 //! working setups, and the errors for untrusted certificates and for a URL scheme that does not match the
 //! port.
 
-use std::{env, fs, future::Future, path::Path, process::Command, thread, time::Instant};
+use std::{assert_matches, env, fs, future::Future, path::Path, process::Command, thread, time::Instant};
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use redlock_fred::{
@@ -173,7 +173,7 @@ async fn assert_locking_works(builder: RedlockBuilder, servers: &[TlsServer]) {
     let mut lock = redlock.lock("a", TTL).await.unwrap();
     let held = |server: &&TlsServer| server.server.get("a").as_deref() == Some(lock.token().as_str());
     assert!(servers.iter().filter(held).count() >= 2);
-    assert!(matches!(redlock.try_lock("a", TTL).await, Err(Error::Contended(_))));
+    assert_matches!(redlock.try_lock("a", TTL).await, Err(Error::Contended(_)));
     lock.extend(2 * TTL).await.unwrap();
     assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
 }

@@ -1,6 +1,6 @@
 //! Tests the results and the messages of calls that real servers cannot confirm.
 
-use std::time::Duration;
+use std::{assert_matches, time::Duration};
 
 use redlock_core::{Error, Redlock, TokioRuntime, UnlockOutcome};
 use redlock_tests::harness::{
@@ -11,7 +11,7 @@ use redlock_tests::harness::{
 };
 use rstest::rstest;
 
-const TTL: Duration = Duration::from_secs(600);
+const TTL: Duration = Duration::from_mins(10);
 const SOON: Duration = Duration::from_secs(20);
 
 #[rstest]
@@ -46,7 +46,7 @@ async fn release_without_a_majority_is_unconfirmed_and_removes_the_keys_later(
 async fn five_new_servers_share_one_short_explanation() {
     let servers = [(); 5].map(|()| Server::start_elsewhere(&[]));
     let redlock = Adapter::RedisRs.manager(&servers).node_timeout(SOON).build().unwrap();
-    let error = redlock.lock("nightly-report", Duration::from_secs(60)).await.unwrap_err().to_string();
+    let error = redlock.lock("nightly-report", Duration::from_mins(1)).await.unwrap_err().to_string();
     assert!(error.len() < 400 && error.matches("has just started").count() == 1, "{error}");
     assert!(servers.iter().all(|server| error.contains(&server.address())), "{error}");
 }
@@ -102,7 +102,7 @@ async fn unlock_reports_the_loss_if_its_idle_connection_had_closed() {
         assert!(kind < 3 || eventually(SOON, || server.info("clients", "connected_clients") >= 3.0).await);
         other.unlock().await.unwrap();
         let unlocked = lock.unlock().await;
-        assert!(matches!(unlocked, Err(Error::Lost(_))), "{kind}: {unlocked:?}");
+        assert_matches!(unlocked, Err(Error::Lost(_)), "{kind}");
     }
 }
 
@@ -114,7 +114,7 @@ async fn release_whose_reply_is_cut_off_stays_unconfirmed() {
         let lock = all_kinds(&proxy.url()).await[kind].lock("x", TTL).await.unwrap();
         proxy.drop_replies("'DEL'", 1, AfterDrop::Cut);
         let unlocked = lock.unlock().await;
-        assert!(matches!(unlocked, Ok(UnlockOutcome::Unconfirmed { .. })), "{kind}: {unlocked:?}");
+        assert_matches!(unlocked, Ok(UnlockOutcome::Unconfirmed { .. }), "{kind}");
         assert_eq!(server.get("x"), None);
     }
 }
@@ -132,7 +132,7 @@ async fn unlock_reports_the_loss_if_a_key_of_another_type_has_replaced_the_lock(
             server.command::<()>(&["DEL", "x"]);
             server.command::<()>(&["RPUSH", "x", "item"]);
             let unlocked = lock.unlock().await;
-            assert!(matches!(unlocked, Err(Error::Lost(_))), "{unlocked:?}");
+            assert_matches!(unlocked, Err(Error::Lost(_)));
             assert_eq!((server.command::<u32>(&["DEL", "x"]), server.get("y")), (1, None));
         }
     }

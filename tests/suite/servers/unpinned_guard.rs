@@ -1,7 +1,7 @@
 //! Tests the restart guard over a caller's connection and on a Cluster, where each reply can come from
 //! another server.
 
-use std::{sync::Arc, time::Duration};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use redlock_core::{Error, LockBackend, LockRequest, Redlock, RedlockBuilder, TokioRuntime};
@@ -14,7 +14,7 @@ use redlock_tests::harness::{
 use rstest::rstest;
 use tokio::runtime::Builder;
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(20);
 
 fn builder(node: Arc<dyn LockBackend>) -> RedlockBuilder {
@@ -29,7 +29,7 @@ async fn over(adapter: Adapter, url: &str) -> RedlockBuilder {
 async fn waits(request: LockRequest) -> String {
     for _ in 0..50 {
         let error = request.clone().await.unwrap_err();
-        assert!(matches!(error, Error::NoQuorum(_)), "{error}");
+        assert_matches!(error, Error::NoQuorum(_));
         if error.to_string().contains("has just started") {
             return error.to_string();
         }
@@ -132,7 +132,7 @@ async fn strict_options_refuse_a_callers_connection(
     let url = server.url();
     for strict in [over(adapter, &url).await.max_ttl(ttl), over(adapter, &url).await.safe_servers_only()] {
         let result = strict.build().unwrap().try_lock("x", ttl).await;
-        assert!(matches!(result, Err(Error::Rejected(_))), "{result:?}");
+        assert_matches!(result, Err(Error::Rejected(_)));
     }
     let lenient = over(adapter, &url).await.max_ttl(TTL).unknown_uptime_votes().build().unwrap();
     let parts = lenient.lock("y", TTL).await.unwrap().into_parts();

@@ -21,9 +21,9 @@ use redlock_tests::{
 use rstest::rstest;
 use tokio::{runtime::Builder, task::JoinHandle};
 
-const TTL: Duration = Duration::from_secs(60);
+const TTL: Duration = Duration::from_mins(1);
 /// The timeout for events that must happen eventually. It is generous because the machine may be busy.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 /// The script with which other Redlock libraries release a lock.
 const OTHER_LIBRARY_RELEASE: &str =
     r#"if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) else return 0 end"#;

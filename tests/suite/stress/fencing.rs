@@ -10,7 +10,7 @@ use redlock_tests::{
 };
 
 /// How long a test may repeat the stress run while waiting for the faults that it needs.
-const TIME_LIMIT: Duration = Duration::from_secs(120);
+const TIME_LIMIT: Duration = Duration::from_mins(2);
 
 fn plan(seconds: u64, broken: Option<Broken>) -> Plan {
     Plan { length: Duration::from_secs(seconds), seed: 1, clients: 8, nodes: 3, restarts: false, broken }

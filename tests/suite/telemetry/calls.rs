@@ -2,6 +2,8 @@
 //! in-memory nodes on simulated time, and records their `tracing` output with a `Capture`. The test then
 //! checks the fields of the spans, and which events a service would log at the default level, info.
 
+use std::assert_matches;
+
 use redlock_core::{BackendErrorKind, Error, Lease, Runtime, UnlockOutcome, node::ServerRole};
 use redlock_tests::harness::{Harness, ms, s, unconfirmed};
 use rstest::rstest;
@@ -185,7 +187,7 @@ fn replica_warning_is_also_logged_for_a_server_that_may_not_vote() {
 fn invalid_request_has_a_span_with_outcome_invalid() {
     let harness = Harness::new(3);
     let (result, capture) = Capture::of(&harness, async { harness.redlock().lock("", s(10)).await });
-    assert!(matches!(result, Err(Error::InvalidRequest(_))));
+    assert_matches!(result, Err(Error::InvalidRequest(_)));
     assert_eq!(capture.last_span().get("outcome"), "invalid");
     assert_eq!(capture.events_named("reply").len(), 0);
 }
@@ -221,9 +223,9 @@ fn span_of_an_extend_call_reports_whether_it_succeeded_or_why_it_failed() {
         let mut lock = harness.redlock().lock("x", s(10)).await.unwrap();
         lock.extend(s(10)).await.unwrap();
         harness.nodes[1..].iter().for_each(|node| node.fail_next(1, BackendErrorKind::Transient));
-        assert!(matches!(lock.extend(s(10)).await, Err(Error::NoQuorum(_))));
+        assert_matches!(lock.extend(s(10)).await, Err(Error::NoQuorum(_)));
         harness.nodes.iter().for_each(|node| node.clear());
-        assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
+        assert_matches!(lock.extend(s(10)).await, Err(Error::Lost(_)));
         drop(lock);
     });
     let spans = capture.spans();
@@ -249,13 +251,13 @@ fn unlock_span_reports_whether_the_lock_was_still_held() {
         assert_eq!(redlock.lock("x", s(10)).await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
         let lock = redlock.lock("x", s(10)).await.unwrap();
         harness.nodes.iter().for_each(|node| node.clear());
-        assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
         let lock = redlock.lock("x", s(10)).await.unwrap();
         harness.sleep(10_000).await;
-        assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+        assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
         let lock = redlock.lock("x", s(10)).await.unwrap();
         harness.nodes[1..].iter().for_each(|node| node.shut_down());
-        assert!(matches!(unconfirmed(lock.unlock().await), Error::NoQuorum(_)));
+        assert_matches!(unconfirmed(lock.unlock().await), Error::NoQuorum(_));
     });
     let unlocks: Vec<_> = capture.spans().into_iter().filter(|span| span.text == "unlock").collect();
     let outcomes: Vec<_> = unlocks.iter().map(|span| span.get("outcome")).collect();
@@ -270,7 +272,7 @@ fn lock_left_to_expire_after_its_minimum_hold_time_is_not_reported_as_lost() {
     let (_, capture) = Capture::of(&harness, async {
         let redlock = harness.redlock();
         let lock = redlock.lock("x", s(10)).min_hold(s(10)).await.unwrap();
-        assert!(matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. }));
+        assert_matches!(lock.unlock().await.unwrap(), UnlockOutcome::Kept { .. });
         drop(redlock.lock("y", s(10)).min_hold(s(10)).await.unwrap());
         harness.sleep(60_000).await;
     });
@@ -292,7 +294,7 @@ fn lock_that_expires_while_its_closure_runs_is_logged_as_lost_once() {
             runtime.sleep(s(60)).await;
         };
         let (result, took) = harness.timed(harness.redlock().using("x", s(10), critical_section)).await;
-        assert!(matches!(result, Err(Error::Lost(_))));
+        assert_matches!(result, Err(Error::Lost(_)));
         harness.sleep(20_000).await;
         took
     });

@@ -4,6 +4,7 @@
 //! run in parallel do not see each other's output.
 
 use std::{
+    assert_matches,
     collections::BTreeMap,
     fmt,
     sync::{Arc, Mutex, MutexGuard, Once, PoisonError},
@@ -283,7 +284,7 @@ pub(crate) async fn run_mixed_workload(harness: &Harness, redlock: &Redlock) {
     }
     let lock = redlock.lock("secret", s(10)).await.unwrap();
     harness.nodes.iter().for_each(|node| node.clear());
-    assert!(matches!(lock.unlock().await, Err(Error::Lost(_))));
+    assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
     drop(redlock.lock("secret", s(10)).await.unwrap());
     harness.sleep(1_000).await;
 }

@@ -3,6 +3,8 @@
 //! steps. Lock managers with the same label, or with no label, share their gauges, so some tests use several
 //! managers.
 
+use std::assert_matches;
+
 use metrics_exporter_prometheus::PrometheusHandle;
 use redlock_core::{BackendErrorKind, Error, Lease, Redlock, Runtime};
 use redlock_tests::harness::{Harness, s};
@@ -71,7 +73,7 @@ fn gauges_of_held_locks_return_to_zero_no_matter_how_the_lock_ends(
                     "handed over" => drop(lock.into_parts()),
                     "gone" => {
                         harness.nodes.iter().for_each(|node| node.clear());
-                        assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
+                        assert_matches!(lock.extend(s(10)).await, Err(Error::Lost(_)));
                         assert_eq!(held(&harness, exporter), (0.0, None), "a lost lock should not count");
                     }
                     "expired" => {

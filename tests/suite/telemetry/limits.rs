@@ -4,6 +4,7 @@
 //! simulated time.
 
 use std::{
+    assert_matches,
     future::Future,
     io,
     sync::{
@@ -302,7 +303,7 @@ fn subscriber_can_call_the_library_without_deadlocking() {
             // those nodes. The subscriber thus adds to a node's pending releases while it handles an event
             // about that same node's pending releases.
             harness.nodes[1..].iter().for_each(|node| node.shut_down());
-            assert!(matches!(lock.unlock().await, Err(Error::Lost(_))), "the lock should have expired");
+            assert_matches!(lock.unlock().await, Err(Error::Lost(_)), "the lock should have expired");
             assert!(redlock.try_lock("x", s(10)).await.is_err());
             // The releases of the failed attempt are retried for ten TTLs.
             harness.sleep(130_000).await;

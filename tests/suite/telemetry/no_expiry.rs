@@ -1,6 +1,8 @@
 //! Tests the warning about a key that never expires. A periodic job treats `Contended` as success, so without
 //! the warning it would be skipped forever, and silently.
 
+use std::assert_matches;
+
 use redlock_core::{
     BackendError, Error, KeyState, LockBackend, async_trait,
     node::{Acquire, AcquireReply, Answer, Extend, HolderPrefix, Inspect, Release, ReleaseReply},
@@ -39,7 +41,7 @@ fn call_with_min_hold_reports_and_logs_a_key_without_expiry() {
         let redlock = harness.redlock_over(|_| Occupied);
         redlock.try_lock("report", s(30)).min_hold(s(600)).await.unwrap_err()
     });
-    assert!(matches!(error, Error::Contended(_)), "{error}");
+    assert_matches!(error, Error::Contended(_));
     assert!(error.to_string().contains("key \"report\" has no expiry"), "{error}");
     assert_eq!(capture.info_log(), ["WARN key never expires"]);
     let warning = &capture.events_named("key never expires")[0];

@@ -4,6 +4,7 @@
 //! themselves are tested with Prometheus by `tests/tools/alerts`.
 
 use std::{
+    assert_matches,
     collections::BTreeSet,
     fs,
     path::Path,
@@ -47,7 +48,7 @@ fn first_lost_lock_is_visible_as_a_counter_increase() {
             let before = scrape(exporter);
             let mut lock = redlock.lock("x", s(10)).await.unwrap();
             harness.nodes.iter().for_each(MemoryBackend::clear);
-            assert!(matches!(lock.extend(s(10)).await, Err(Error::Lost(_))));
+            assert_matches!(lock.extend(s(10)).await, Err(Error::Lost(_)));
             let after = scrape(exporter);
             let [gone, expired] = ["gone", "expired"]
                 .map(|reason| format!(r#"redlock_lost_total{{manager="reports",reason="{reason}"}}"#));
@@ -88,7 +89,7 @@ fn every_counter_and_gauge_is_exported_before_first_use(#[values("", "reports")]
     });
     // Returns the series in the exporter's output `text` whose metric type is `kind`.
     let names = |text: &str, kind: &str| -> BTreeSet<String> {
-        let of_kind = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(kind));
+        let of_kind = text.lines().filter_map(|line| line.strip_circumfix("# TYPE ", kind));
         let of_kind: Vec<&str> = of_kind.map(str::trim).collect();
         let samples = text.lines().filter(|line| !line.starts_with('#'));
         let samples = samples.filter_map(|line| line.rsplit_once(' ').map(|(sample, _)| sample));

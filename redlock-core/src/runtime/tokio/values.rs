@@ -4,6 +4,7 @@
 
 use std::{
     future::pending,
+    mem::DropGuard,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
@@ -61,7 +62,7 @@ impl<T: Send + Sync + 'static> RuntimeValues<T> {
             values.push(Entry { runtime: id, is_multi_thread, value: value.clone(), cleanup_task: None });
             value
         };
-        let guard = RemoveOnDrop { values: Arc::downgrade(&self.values), id };
+        let guard = DropGuard::new(Arc::downgrade(&self.values), move |values| remove(&values, id));
         // The mutex must be unlocked here. A runtime that is shutting down drops the new task immediately,
         // and the guard's destructor locks the mutex.
         let cleanup_task = current.spawn(async move {
@@ -83,25 +84,18 @@ impl<T> Drop for Entry<T> {
     }
 }
 
-/// A guard that removes a runtime's entry when it is dropped. A task on that runtime owns the guard, so the
-/// guard is dropped when the runtime shuts down.
-struct RemoveOnDrop<T> {
-    values: Weak<Values<T>>,
-    id: Id,
-}
-
-impl<T> Drop for RemoveOnDrop<T> {
-    fn drop(&mut self) {
-        if let Some(values) = self.values.upgrade() {
-            let removed = {
-                let mut values = lock(&values);
-                let position = values.iter().position(|entry| entry.runtime == self.id);
-                // Keep the order, so that callers outside tokio continue to borrow the same value.
-                position.map(|position| values.remove(position))
-            };
-            // Drop the value after unlocking the mutex, because its destructor can run arbitrary code.
-            drop(removed);
-        }
+/// Removes the entry of the runtime with this ID. A task on that runtime calls this function when it is
+/// dropped, which happens when the runtime shuts down.
+fn remove<T>(values: &Weak<Values<T>>, id: Id) {
+    if let Some(values) = values.upgrade() {
+        let removed = {
+            let mut values = lock(&values);
+            let position = values.iter().position(|entry| entry.runtime == id);
+            // Keep the order, so that callers outside tokio continue to borrow the same value.
+            position.map(|position| values.remove(position))
+        };
+        // Drop the value after unlocking the mutex, because its destructor can run arbitrary code.
+        drop(removed);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests that a request gets more time behind a long queue, but only there and only within the limits.
 
-use std::pin::pin;
+use std::{assert_matches, pin::pin};
 
 use futures_util::future::join_all;
 use redlock_core::{
@@ -264,7 +264,7 @@ fn long_queue_lengthens_the_timeout_only_up_to_the_limits(
         let client = Client::cold(harness, |builder| builder.node_timeout(ms(node_timeout))).connect().await;
         client.send("other", 4_000).await;
         let (result, took) = harness.timed(client.redlock.try_lock("x", s(ttl))).await;
-        assert!(matches!(result, Err(Error::NoQuorum(_))), "{result:?}");
+        assert_matches!(result, Err(Error::NoQuorum(_)));
         assert_eq!(took, ms(expected));
     });
 }
@@ -277,7 +277,7 @@ fn acquire_timeout_holds_behind_a_long_queue(#[case] request: fn(&Redlock) -> Lo
         let client = Client::connected(harness).await;
         client.send("other", BURST).await;
         let (result, took) = harness.timed(request(&client.redlock).acquire_timeout(ms(800))).await;
-        assert!(matches!(result, Err(Error::NoQuorum(_))), "{result:?}");
+        assert_matches!(result, Err(Error::NoQuorum(_)));
         assert_eq!(took, ms(800));
     });
 }

@@ -2,6 +2,8 @@
 //!
 //! Node 2 is still occupied when each extension reaches it, so only a try can write its key.
 
+use std::assert_matches;
+
 use redlock_core::{Error, UnlockOutcome};
 use redlock_tests::harness::{Harness, ms, s};
 use rstest::rstest;
@@ -29,7 +31,7 @@ fn new_key_expires_with_the_extended_keys(#[case] ttls: &[u64], #[values(90, 650
 
         harness.nodes[0].restart_empty();
         let second = harness.redlock().try_lock("x", s(10)).await;
-        assert!(matches!(second, Err(Error::Contended(_))), "{second:?}");
+        assert_matches!(second, Err(Error::Contended(_)));
         assert_eq!(lock.unlock().await.unwrap(), UnlockOutcome::Released);
     });
 }

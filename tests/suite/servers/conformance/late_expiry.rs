@@ -3,7 +3,10 @@
 //! Redis finds expired keys by sampling, so it can take minutes to report one expiry among many expiring
 //! keys. The test turns the sampling off, so that Redis reports an expiry only when a request names the key.
 
-use std::time::{Duration, Instant};
+use std::{
+    assert_matches,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::BoxFuture;
 use redlock_core::{
@@ -21,7 +24,7 @@ async fn watch_check_is_skipped_if_the_server_reports_expiries_late() {
     let (backend, runtime) = (RedisBackend::open(server.url()).unwrap(), Impatient(TokioRuntime::current()));
     let suite = Suite::new(&backend, &runtime).slack(SLACK).timeout(TIMEOUT);
     let verdict = suite.check_one("a_watch_ends_at_the_expiry").await.unwrap();
-    assert!(matches!(verdict, Verdict::Skipped(reason) if reason.contains("expiry late")), "{verdict:?}");
+    assert_matches!(verdict, Verdict::Skipped(reason) if reason.contains("expiry late"));
 }
 
 fn start_without_active_expiry() -> Server {

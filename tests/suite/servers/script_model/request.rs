@@ -13,7 +13,7 @@ use redlock_core::{
 use redlock_protocol::SideKey;
 
 /// The timeout of a request, which even a busy machine does not reach.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug)]
 pub(super) struct Request {
