@@ -8,8 +8,8 @@ use std::{ffi::OsString, time::Duration};
 use redlock_redis_rs::RedisBackend;
 
 use crate::{
-    arguments::{self, Action},
-    exit, nodes,
+    command_line::arguments::{self, Action},
+    exit, servers,
 };
 
 /// The parts of a parsed command line that the fuzz target checks.
@@ -84,7 +84,7 @@ pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Line, NotRun> {
 
 /// Creates the nodes from the `--node` values in `given`, or else from the `REDLOCK_NODES` value in `listed`.
 pub fn open_given(given: &[String], listed: &str) -> Result<Vec<RedisBackend>, Failure> {
-    nodes::open_list(given, listed, |url| RedisBackend::open(url)).map_err(Into::into)
+    servers::open_list(given, listed, |url| RedisBackend::open(url)).map_err(Into::into)
 }
 
 pub const USAGE: u8 = exit::USAGE;

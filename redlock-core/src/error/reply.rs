@@ -8,7 +8,8 @@ use std::{fmt, num::NonZeroU64, sync::Arc};
 use crate::{
     backend::{AcquireReply, BackendError, BackendErrorKind, ReleaseReply, inspect::HolderPrefix},
     formatting::{Excerpt, with_sources},
-    rules::{quorum::Vote, restarts::Lifetime},
+    restart_guard::rules::Lifetime,
+    rules::quorum::Vote,
 };
 
 /// One server's reply to an attempt to acquire, extend or release a lock.

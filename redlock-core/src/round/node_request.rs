@@ -15,10 +15,10 @@ use crate::{
     backend::{Answer, BackendError},
     error::reply::{NodeOutcome, NodeReply},
     round::{
+        admission::Sent,
         node::{InFlightRequest, Node},
         request::{Action, BackendCall, Request},
         resend::Resends,
-        voting::Sent,
     },
     telemetry::Moment,
 };

@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    round::{claim::Claim, nodes::Nodes, votes::Votes},
+    round::{claim::Claim, nodes::Nodes, tally::Votes},
     rules::quorum::Patience,
 };
 

@@ -1,5 +1,5 @@
 //! Tests what `redlock run` tells the user about servers that are under the restart guard. The cases that
-//! depend on exact timing are unit tests in `redlock-cli/src/node_health.rs`.
+//! depend on exact timing are unit tests in `redlock-cli/src/run/node_health.rs`.
 
 use std::slice;
 

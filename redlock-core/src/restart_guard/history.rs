@@ -1,5 +1,5 @@
 //! Keeps track of which server process replies through a node, and collects the facts from which
-//! `rules/restarts.rs` decides whether that server must wait.
+//! `restart_guard/rules.rs` decides whether that server must wait.
 //!
 //! After a failover, the wait is counted from the old server's last reply to a request other than an unlock.
 
@@ -10,8 +10,10 @@ use std::{
 
 use crate::{
     backend::{Answer, Uptime, local_address::LocalAddress},
-    round::local_sign::{Sign, shows_another_server},
-    rules::restarts::{Lifetime, Location, ServerHistory},
+    restart_guard::{
+        local_sign::{Sign, shows_another_server},
+        rules::{Lifetime, Location, ServerHistory},
+    },
 };
 
 /// The history of one node's servers, shared by all requests to that node.

@@ -30,10 +30,12 @@ use rustix::{
 use tokio::time::sleep;
 
 use crate::{
-    arguments::KillMode,
+    command_line::arguments::KillMode,
+    job::{
+        processes::{self, ProcessId, Stat, now},
+        target::Target,
+    },
     output::Output,
-    processes::{self, ProcessId, Stat, now},
-    target::Target,
 };
 
 /// The information needed to find the processes of a job. The supervisor sends it to the watchdog.

@@ -7,10 +7,9 @@ use std::{process::ExitStatus, time::Duration};
 use rustix::process::Signal;
 
 use crate::{
-    child,
     exit::{self, LOST, TIMED_OUT},
+    job::{child, signals},
     output::readable,
-    signals,
 };
 
 /// Why the command was stopped.

@@ -11,11 +11,10 @@ use clap_complete::Shell;
 use redlock_redis_rs::{Error, MAX_TTL, Resources, admission::Admission, limits};
 
 use crate::{
-    duration::duration,
+    command_line::{duration::duration, help, stray_words, usage},
     exit::{Failure, USAGE},
-    help,
     output::utc_timestamp,
-    passwords, stray_words, usage,
+    passwords,
 };
 
 /// Parses a command line, whose first word is the program's name.

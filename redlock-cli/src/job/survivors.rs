@@ -13,10 +13,12 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::{
-    arguments::{Orphans, Run},
-    child::ChildProcess,
+    command_line::arguments::{Orphans, Run},
+    job::{
+        child::ChildProcess,
+        processes::{describe, has_children, now},
+    },
     output::Output,
-    processes::{describe, has_children, now},
 };
 
 /// Names the processes that are about to run without the lock. Call this after the watchdog has exited.

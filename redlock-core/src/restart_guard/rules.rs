@@ -16,10 +16,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use self::length::{LONGEST_WAIT, NewLock};
+use super::length::{LONGEST_WAIT, NewLock};
 use crate::backend::server::{ServerInfo, StartedFrom};
-
-pub(crate) mod length;
 
 /// The facts that decide whether a server waits.
 #[derive(Clone, Copy, Debug)]

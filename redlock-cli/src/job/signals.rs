@@ -22,7 +22,7 @@ use tokio::{
 
 use crate::{
     exit::for_signal,
-    processes::{NAME, current_exe_command, signal_bit},
+    job::processes::{NAME, current_exe_command, signal_bit},
 };
 
 /// Unblocks all signals for this process and for the processes that it starts.

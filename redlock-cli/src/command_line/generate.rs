@@ -10,7 +10,7 @@ use clap_mangen::{
     roff::{Roff, bold, roman},
 };
 
-use crate::help::{self, Section};
+use crate::command_line::help::{self, Section};
 
 /// Returns the completion script for `shell`.
 pub(crate) fn completions(definitions: &Command, shell: Shell) -> String {

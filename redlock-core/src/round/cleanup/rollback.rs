@@ -29,7 +29,7 @@ pub(crate) struct FailedAttempt {
 }
 
 impl FailedAttempt {
-    pub(super) fn new(round: AcquireRound, release: FanOut, was_abandoned: bool) -> Self {
+    pub(in crate::round) fn new(round: AcquireRound, release: FanOut, was_abandoned: bool) -> Self {
         let rollback = Rollback { claim: round.claim.clone(), fan_out: release, replies: Vec::new() };
         Self { round, rollback, was_abandoned }
     }
@@ -64,7 +64,7 @@ impl FailedAttempt {
     }
 
     /// Returns the release of the keys, and the report of the replies so far.
-    pub(super) fn finish(self) -> (Rollback, FailedRound) {
+    pub(in crate::round) fn finish(self) -> (Rollback, FailedRound) {
         let Self { mut round, rollback, was_abandoned } = self;
         let failed = round.votes.take_failed_attempt();
         let failed = FailedRound { was_abandoned, was_polled_late: was_abandoned, ..failed };

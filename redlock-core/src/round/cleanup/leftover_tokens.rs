@@ -22,7 +22,7 @@ struct Generations {
 }
 
 impl LeftoverTokens {
-    pub(super) fn insert(&self, token: HolderPrefix) {
+    pub(in crate::round) fn insert(&self, token: HolderPrefix) {
         let mut generations = self.generations();
         if generations.newer.len() == GENERATION_SIZE {
             generations.older = mem::take(&mut generations.newer);

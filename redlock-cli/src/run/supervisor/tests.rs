@@ -11,10 +11,12 @@ use tokio::process::{Child, Command};
 
 use super::*;
 use crate::{
-    arguments::{Action, KillMode, parse},
-    monitor::monitored,
-    process_tree::{Job, ProcessTree},
-    target::Target,
+    command_line::arguments::{Action, KillMode, parse},
+    job::{
+        process_tree::{Job, ProcessTree},
+        target::Target,
+    },
+    run::monitor::monitored,
 };
 
 /// What remains in the command's process group after the command has exited.

@@ -32,11 +32,11 @@ use redlock_redis_rs::{
 };
 
 use crate::{
-    arguments::Run,
+    command_line::arguments::Run,
     exit::Failure,
-    node_health::{FAILURE_THRESHOLD, NodeHealth, Operation, Quorum, failing_minority},
     output::{Output, readable},
-    standing::{Standing, observer},
+    run::node_health::{FAILURE_THRESHOLD, NodeHealth, Operation, Quorum, failing_minority},
+    servers::eligibility::{Standing, observer},
 };
 
 /// Builds a lock manager for `nodes`, together with the monitor that observes their replies.

@@ -10,13 +10,17 @@ use redlock_redis_rs::{
 };
 
 #[cfg(feature = "tls")]
-use crate::tls::TlsFiles;
+use crate::servers::tls::TlsFiles;
 use crate::{
     address::{DATABASE, host_and_port, is_bare_number, is_socket, is_url, scheme_and_address, settings},
-    arguments,
+    command_line::arguments,
     exit::{Failure, USAGE},
     output::Output,
 };
+
+pub(crate) mod eligibility;
+#[cfg(feature = "tls")]
+mod tls;
 
 /// Creates a backend for each node in the arguments or the environment, using the TLS options if any were
 /// given.

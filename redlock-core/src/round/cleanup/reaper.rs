@@ -17,7 +17,7 @@ use crate::{
     error::reply::NodeOutcome,
     round::{
         claim::Claim,
-        cleanup::{PendingRelease, Queue},
+        cleanup::queue::{PendingRelease, Queue},
         node::Node,
         node_request::NodeRequest,
         request::{Action, Request},

@@ -24,13 +24,15 @@ use rustix::{
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    arguments::KillMode,
+    command_line::arguments::KillMode,
     exit::{LOST, OS_ERROR, SUCCESS},
+    job::{
+        process_tree::{Job, ProcessTree},
+        processes::{ProcessId, Stat, current_exe_command, now, stat},
+        signals::FORWARDED,
+        target::Target,
+    },
     output::Output,
-    process_tree::{Job, ProcessTree},
-    processes::{ProcessId, Stat, current_exe_command, now, stat},
-    signals::FORWARDED,
-    target::Target,
 };
 
 /// The watchdog's process name. It must not contain `redlock`, or `pkill -9 redlock` would kill the watchdog

@@ -2,7 +2,7 @@
 //!
 //! Not every grant is a vote. This module discards a grant that arrives after the deadline, or comes from a
 //! server that has already voted. It passes the votes to a [`Tally`], which decides whether the round has
-//! succeeded. `voting.rs` has already marked the replies of nodes that may not vote.
+//! succeeded. `admission.rs` has already marked the replies of nodes that may not vote.
 
 use std::{
     future::poll_fn,

@@ -17,17 +17,21 @@ use rustix::process::Signal;
 use tokio::time::sleep;
 
 use crate::{
-    arguments::{Orphans, Run},
-    child::{self, ChildProcess},
+    command_line::arguments::{Orphans, Run},
     exit::{Exit, Failure, LOST, OS_ERROR, REJECTED},
-    monitor::NodeMonitor,
+    job::{
+        child::{self, ChildProcess},
+        process_tree::HOLDERS_VARIABLE,
+        processes,
+        signals::{self, Signals, requests_termination},
+        survivors,
+        watchdog::Watchdog,
+    },
     output::{Output, readable, utc_timestamp},
-    process_tree::HOLDERS_VARIABLE,
-    processes,
-    signals::{self, Signals, requests_termination},
-    stop_reason::{Snapshot, StopReason},
-    survivors,
-    watchdog::Watchdog,
+    run::{
+        monitor::NodeMonitor,
+        stop_reason::{Snapshot, StopReason},
+    },
 };
 
 /// Runs a command under a lock that has already been acquired, and stops the command if the lock is lost.

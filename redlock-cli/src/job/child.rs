@@ -36,13 +36,19 @@ use rustix::{
 use tokio::{process::Child, time::sleep};
 
 use crate::{
-    arguments::{Orphans, Run},
+    command_line::{
+        arguments::{Orphans, Run},
+        usage::is_shell_line,
+    },
     exit::{self, Failure, LOST, NOT_EXECUTABLE, NOT_FOUND, OS_ERROR, TIMED_OUT},
+    job::{
+        process_tree::{Job, ProcessTree, scan_interval},
+        processes::{
+            NAME, Stat, children, current_exe_command, now, reap_group, reap_orphans, signal_bit, stat,
+        },
+        target::Target,
+    },
     output::Output,
-    process_tree::{Job, ProcessTree, scan_interval},
-    processes::{NAME, Stat, children, current_exe_command, now, reap_group, reap_orphans, signal_bit, stat},
-    target::Target,
-    usage::is_shell_line,
 };
 
 /// The child process that runs the user's command. It waits at the gate until `open_gate` is called.

@@ -10,7 +10,7 @@ use redlock_redis_rs::{
 };
 use serde_json::{Value, json};
 
-use crate::{output::readable, standing::Standing};
+use crate::{output::readable, servers::eligibility::Standing};
 
 /// The information that `redlock status` has collected about one node.
 #[derive(Clone, Debug)]

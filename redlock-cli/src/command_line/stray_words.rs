@@ -13,9 +13,11 @@ use clap::{Arg, Command};
 
 use crate::{
     address::{host_and_port, is_url},
-    duration::duration,
+    command_line::{
+        duration::duration,
+        usage::{Word, classify, quoted},
+    },
     passwords,
-    usage::{Word, classify, quoted},
 };
 
 /// Returns an error message with the corrected command line if `line` has stray words.
@@ -173,7 +175,7 @@ const NEARBY_PORTS: u16 = 10;
 
 #[cfg(test)]
 mod tests {
-    use crate::arguments::{NotRun, parse};
+    use crate::command_line::arguments::{NotRun, parse};
 
     /// Returns the error message for a command line, or `None` if the line is accepted.
     fn refusal(line: &str) -> Option<String> {

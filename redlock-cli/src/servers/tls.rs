@@ -26,7 +26,7 @@ use rustls::{
 };
 
 use crate::{
-    arguments::{Nodes, PEM_START},
+    command_line::arguments::{Nodes, PEM_START},
     exit::{Failure, USAGE},
     output::Output,
 };
