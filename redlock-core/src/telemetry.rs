@@ -57,7 +57,7 @@ pub(crate) struct Telemetry {
     #[cfg(feature = "metrics-0_25")]
     metrics: metrics::Metrics,
     /// The health of each node, indexed by the node's position.
-    health: Vec<health::NodeHealth>,
+    health: Vec<health::ReportedHealth>,
 }
 
 impl Telemetry {

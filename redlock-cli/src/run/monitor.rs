@@ -36,7 +36,7 @@ use crate::{
     exit::Failure,
     output::{Output, readable},
     run::node_health::{FAILURE_THRESHOLD, NodeHealth, Operation, Quorum, failing_minority},
-    servers::eligibility::{Standing, observer},
+    servers::eligibility::{Eligibility, observer},
 };
 
 /// Builds a lock manager for `nodes`, together with the monitor that observes their replies.
@@ -169,12 +169,12 @@ impl NodeMonitor {
     }
 
     /// Records whether the node at `position`, which has just replied, may vote on a new lock.
-    fn record_standing(&self, position: usize, standing: &Standing) {
+    fn record_standing(&self, position: usize, eligibility: &Eligibility) {
         let mut state = self.state();
         let (is_acquired, now) = (state.is_acquired, Instant::now());
-        let Some(error) = &standing.no_vote else { return };
+        let Some(error) = &eligibility.no_vote else { return };
         let node = &mut state.nodes[position];
-        match (standing.wait, standing.unmet_max_ttl) {
+        match (eligibility.wait, eligibility.unmet_max_ttl) {
             (Some(wait), Some(max_ttl)) => {
                 let reason =
                     format!("under the restart guard until the server has run for {}", readable(max_ttl));
@@ -279,7 +279,7 @@ impl MonitoredNode {
         if answer.server.is_some() {
             let NodeMonitor { admission, lock, .. } = *self.monitor;
             self.monitor
-                .record_standing(self.position, &Standing::of(answer, &self.voter, admission, lock, sent));
+                .record_standing(self.position, &Eligibility::of(answer, &self.voter, admission, lock, sent));
         }
     }
 }

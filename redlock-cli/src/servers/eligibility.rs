@@ -11,7 +11,7 @@ use redlock_redis_rs::{
 
 /// Whether a node's server may vote on a new lock.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Standing {
+pub(crate) struct Eligibility {
     /// The reason why the server may not vote, if there is one.
     pub(crate) no_vote: Option<BackendError>,
     /// How much longer the restart guard keeps the server from voting, if that is the reason.
@@ -20,7 +20,7 @@ pub(crate) struct Standing {
     pub(crate) unmet_max_ttl: Option<Duration>,
 }
 
-impl Standing {
+impl Eligibility {
     /// Judges the server that has just sent `answer`, for a new `lock`. `voter` remembers the node's
     /// earlier servers, and `sent` is the time of the request.
     pub(crate) fn of<T>(

@@ -10,7 +10,7 @@ use redlock_redis_rs::{
 };
 use serde_json::{Value, json};
 
-use crate::{output::readable, servers::eligibility::Standing};
+use crate::{output::readable, servers::eligibility::Eligibility};
 
 /// The information that `redlock status` has collected about one node.
 #[derive(Clone, Debug)]
@@ -23,7 +23,7 @@ pub(crate) struct Facts {
     pub(crate) server: Option<Arc<ServerInfo>>,
     pub(crate) uptime: Option<Duration>,
     /// Whether the admission rules would let the server vote for a run with the default TTL.
-    pub(crate) standing: Standing,
+    pub(crate) eligibility: Eligibility,
     /// How much longer the restart guard would make the server wait for a plain lock with a TTL of an hour.
     pub(crate) longest_wait: Option<Duration>,
     pub(crate) skew: Option<Skew>,
@@ -53,13 +53,13 @@ pub(crate) struct Skew {
 #[derive(Clone, Debug)]
 pub(crate) struct NodeReport {
     facts: Facts,
-    pub(crate) vote: Vote,
+    pub(crate) vote: VoteStatus,
     pub(crate) warnings: Vec<String>,
 }
 
 /// Whether a node would vote for a new lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Vote {
+pub(crate) enum VoteStatus {
     Votes,
     /// The server started recently, and the restart guard keeps it from voting for this much longer.
     Later(Duration),
@@ -131,7 +131,7 @@ impl NodeReport {
 
     /// Returns whether the node can vote and has no warnings.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.vote == Vote::Votes && self.warnings.is_empty()
+        self.vote == VoteStatus::Votes && self.warnings.is_empty()
     }
 
     /// Formats the report as one line for the node, followed by one line for each warning.
@@ -159,14 +159,14 @@ impl NodeReport {
     pub(crate) fn json(&self) -> Value {
         let server = self.facts.server.as_deref().cloned().unwrap_or_default();
         let (reason, later) = match &self.vote {
-            Vote::Votes => (None, None),
-            Vote::Later(left) => (Some(self.vote.text()), Some(left.as_secs_f64())),
-            Vote::Fails(reason) | Vote::Rejected(reason) => (Some(reason.clone()), None),
+            VoteStatus::Votes => (None, None),
+            VoteStatus::Later(left) => (Some(self.vote.text()), Some(left.as_secs_f64())),
+            VoteStatus::Fails(reason) | VoteStatus::Rejected(reason) => (Some(reason.clone()), None),
         };
         json!({
             "name": self.facts.name,
             "reachable": self.facts.answered.is_ok(),
-            "votes": self.vote == Vote::Votes,
+            "votes": self.vote == VoteStatus::Votes,
             "no_vote_reason": reason,
             "votes_in_seconds": later,
             "version": server.version,
@@ -182,7 +182,7 @@ impl NodeReport {
     }
 }
 
-impl Vote {
+impl VoteStatus {
     fn text(&self) -> String {
         match self {
             Self::Votes => "votes".to_owned(),
@@ -193,18 +193,22 @@ impl Vote {
 }
 
 /// Decides whether the node would vote for a new lock.
-fn vote(facts: &Facts) -> Vote {
+fn vote(facts: &Facts) -> VoteStatus {
     let failed = |error: &BackendError| {
         let reason = NodeOutcome::Failed(error.clone()).to_string();
-        if error.kind() == BackendErrorKind::Rejected { Vote::Rejected(reason) } else { Vote::Fails(reason) }
+        if error.kind() == BackendErrorKind::Rejected {
+            VoteStatus::Rejected(reason)
+        } else {
+            VoteStatus::Fails(reason)
+        }
     };
     let works = facts.answered.as_ref().and(facts.writes.as_ref());
-    match (works, &facts.same_as, facts.standing.wait, &facts.standing.no_vote) {
+    match (works, &facts.same_as, facts.eligibility.wait, &facts.eligibility.no_vote) {
         (Err(error), ..) => failed(error),
-        (_, Some(other), ..) => Vote::Rejected(format!("rejected: the same server as {other}")),
-        (_, _, Some(wait), _) => Vote::Later(wait),
+        (_, Some(other), ..) => VoteStatus::Rejected(format!("rejected: the same server as {other}")),
+        (_, _, Some(wait), _) => VoteStatus::Later(wait),
         (.., Some(error)) => failed(error),
-        _ => Vote::Votes,
+        _ => VoteStatus::Votes,
     }
 }
 
@@ -245,7 +249,7 @@ mod tests {
             writes: Ok(TrialWrite::Accepted),
             server: Some(Arc::new(server)),
             uptime: Some(Duration::from_hours(1)),
-            standing: Standing::default(),
+            eligibility: Eligibility::default(),
             longest_wait: None,
             skew: Some(Skew { ahead: -1.25, bound: 0.5 }),
             same_as: None,
@@ -264,8 +268,8 @@ mod tests {
     fn guarded_facts() -> Facts {
         facts_with(|facts, _| {
             facts.uptime = Some(MAX_TTL - Duration::from_secs(12));
-            facts.standing.no_vote = Some(error(BackendErrorKind::Transient));
-            facts.standing.wait = Some(Duration::from_secs(12));
+            facts.eligibility.no_vote = Some(error(BackendErrorKind::Transient));
+            facts.eligibility.wait = Some(Duration::from_secs(12));
         })
     }
 
@@ -289,16 +293,16 @@ mod tests {
     fn failing_duplicate_or_recently_restarted_nodes_cannot_vote() {
         use BackendErrorKind::{Indeterminate, Rejected, Transient};
 
-        assert_eq!(vote(&facts()), Vote::Votes);
-        assert_eq!(vote(&guarded_facts()), Vote::Later(Duration::from_secs(12)));
-        let refused = facts_with(|facts, _| facts.standing.no_vote = Some(error(Rejected)));
-        assert_eq!(vote(&refused), Vote::Rejected("rejected: no".to_owned()));
+        assert_eq!(vote(&facts()), VoteStatus::Votes);
+        assert_eq!(vote(&guarded_facts()), VoteStatus::Later(Duration::from_secs(12)));
+        let refused = facts_with(|facts, _| facts.eligibility.no_vote = Some(error(Rejected)));
+        assert_eq!(vote(&refused), VoteStatus::Rejected("rejected: no".to_owned()));
         let down = facts_with(|facts, _| facts.answered = Err(error(Indeterminate)));
-        assert_eq!(vote(&down), Vote::Fails("no usable reply: no".to_owned()));
+        assert_eq!(vote(&down), VoteStatus::Fails("no usable reply: no".to_owned()));
         let full = facts_with(|facts, _| facts.writes = Err(error(Transient)));
-        assert_eq!(vote(&full), Vote::Fails("temporary error: no".to_owned()));
+        assert_eq!(vote(&full), VoteStatus::Fails("temporary error: no".to_owned()));
         let same = facts_with(|facts, _| facts.same_as = Some("b".to_owned()));
-        assert_eq!(vote(&same), Vote::Rejected("rejected: the same server as b".to_owned()));
+        assert_eq!(vote(&same), VoteStatus::Rejected("rejected: the same server as b".to_owned()));
     }
 
     /// The restart guard makes a server without persistence safe, so `max_ttl` removes that warning.

@@ -13,7 +13,7 @@ use crate::{
     backend::{Answer, BackendError},
     error::reply::{NodeOutcome, NodeReply},
     round::{
-        node::Node,
+        node::NodeEntry,
         request::{Action, Request},
     },
     rules::admission::uptime_when_sent,
@@ -33,7 +33,7 @@ impl Sent {
     pub(super) fn admit(
         self,
         request: &Request,
-        node: &Node,
+        node: &NodeEntry,
         reply: &mut NodeReply,
         facts: &Answer<()>,
     ) -> Result<(), BackendError> {
@@ -72,7 +72,7 @@ impl Sent {
     pub(super) fn may_have_removed_the_keys(
         self,
         request: &Request,
-        node: &Node,
+        node: &NodeEntry,
         facts: &Answer<()>,
     ) -> bool {
         match request.action {
@@ -86,7 +86,7 @@ impl Sent {
 
     /// Returns whether the server process that has just replied is known to differ from the process that had
     /// the keys.
-    fn reached_another_process(self, request: &Request, node: &Node, facts: &Answer<()>) -> bool {
+    fn reached_another_process(self, request: &Request, node: &NodeEntry, facts: &Answer<()>) -> bool {
         let now = node.identify(facts, self.0).and_then(|lifetime| lifetime.number);
         now.zip(request.claim.ledger.process(node.position)).is_some_and(|(now, before)| now != before)
     }
@@ -94,7 +94,7 @@ impl Sent {
 
 /// Tells the telemetry about the server's risks, and whether it may vote on a new lock. Returns `admitted`.
 fn report(
-    node: &Node,
+    node: &NodeEntry,
     facts: &Answer<()>,
     sent: Instant,
     admitted: Result<(), BackendError>,

@@ -12,7 +12,7 @@ use futures_util::{
 
 use crate::{
     resources::Resources,
-    round::{node::Node, nodes::Nodes},
+    round::{node::NodeEntry, nodes::Nodes},
     runtime::{BoxFuture, Origin},
     token::Token,
 };
@@ -22,7 +22,7 @@ use crate::{
 pub(crate) fn for_each_responsive_node(
     nodes: &Nodes,
     timeout: Duration,
-    request: impl Fn(Arc<Node>) -> BoxFuture<()>,
+    request: impl Fn(Arc<NodeEntry>) -> BoxFuture<()>,
 ) -> BoxFuture<()> {
     let mut requests = join_all(nodes.iter().filter(|node| !node.is_unresponsive()).cloned().map(request));
     let (runtime, background) = (nodes.runtime().clone(), nodes.settings().background.clone());

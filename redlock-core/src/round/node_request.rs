@@ -16,7 +16,7 @@ use crate::{
     error::reply::{NodeOutcome, NodeReply},
     round::{
         admission::Sent,
-        node::{InFlightRequest, Node},
+        node::{InFlightRequest, NodeEntry},
         request::{Action, BackendCall, Request},
         resend::Resends,
     },
@@ -25,9 +25,9 @@ use crate::{
 
 /// The part of a round that concerns one node: its request, from the first poll until the reply or timeout.
 pub(crate) struct NodeRequest<'a> {
-    node: &'a Arc<Node>,
+    node: &'a Arc<NodeEntry>,
     /// All nodes of the round, which are needed to compare their backlogs with the backlog of `node`.
-    nodes: &'a [Arc<Node>],
+    nodes: &'a [Arc<NodeEntry>],
     request: &'a Request,
     /// The state of the request once it has been sent, which happens at the first poll.
     started: Option<Started<'a>>,
@@ -53,7 +53,7 @@ struct Started<'a> {
 }
 
 impl<'a> NodeRequest<'a> {
-    pub(crate) fn new(node: &'a Arc<Node>, nodes: &'a [Arc<Node>], request: &'a Request) -> Self {
+    pub(crate) fn new(node: &'a Arc<NodeEntry>, nodes: &'a [Arc<NodeEntry>], request: &'a Request) -> Self {
         Self { node, nodes, request, started: None }
     }
 
@@ -162,7 +162,7 @@ impl Started<'_> {
         facts: &Answer<()>,
         sent: Sent,
         request: &Request,
-        node: &Node,
+        node: &NodeEntry,
     ) -> Result<(), BackendError> {
         match (&reply.outcome, self.resends.unanswered()) {
             (NodeOutcome::NotHeld | NodeOutcome::Refused, Some(error))

@@ -18,7 +18,7 @@ use crate::{
         FailedRound,
         reply::{NodeOutcome, NodeReply, most_refusals_by_one_holder},
     },
-    round::{fan_out::FanOut, node::Node, nodes::Nodes},
+    round::{fan_out::FanOut, node::NodeEntry, nodes::Nodes},
     rules::quorum::{Decision, FailureReason, Patience, Tally, quorum},
 };
 
@@ -220,7 +220,8 @@ impl Votes {
         // A new client does not know yet which nodes are down. Once a majority has replied, it treats a node
         // that has still not connected as unresponsive.
         let skips_unconnected = !self.waits_for_connections && self.replies.len() >= quorum(self.nodes.len());
-        let seems_down = |node: &Node| node.is_unresponsive() || skips_unconnected && !node.has_connected();
+        let seems_down =
+            |node: &NodeEntry| node.is_unresponsive() || skips_unconnected && !node.has_connected();
         let is_overdue = |node: &usize| is_missing(node) && seems_down(self.nodes.get(*node));
         (0..self.nodes.len()).filter(is_overdue).count()
     }

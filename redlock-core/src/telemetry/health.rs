@@ -13,9 +13,9 @@ use crate::backend::BackendErrorKind;
 
 /// A node's [`HealthState`] behind a mutex, so that concurrent requests can update it.
 #[derive(Debug, Default)]
-pub(super) struct NodeHealth(Mutex<HealthState>);
+pub(super) struct ReportedHealth(Mutex<HealthState>);
 
-impl NodeHealth {
+impl ReportedHealth {
     /// Records the result of a request, where a `failure` of `None` means success, and returns what to
     /// report.
     ///
@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn health_changes_are_detected_even_when_logging_is_suppressed() {
-        let (node, start) = (NodeHealth::default(), some_instant());
+        let (node, start) = (ReportedHealth::default(), some_instant());
         let observed: Vec<_> = [None, Some(Indeterminate), Some(Transient), None, None, Some(Indeterminate)]
             .map(|failure| (node.record(Moment(Some(start)), failure).health_changed, node.is_healthy()))
             .into();

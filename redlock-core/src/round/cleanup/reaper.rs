@@ -18,7 +18,7 @@ use crate::{
     round::{
         claim::Claim,
         cleanup::queue::{PendingRelease, Queue},
-        node::Node,
+        node::NodeEntry,
         node_request::NodeRequest,
         request::{Action, Request},
     },
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Queues a retry of the claim's release on `node`, and spawns a reaper if the node needs one.
-pub(crate) fn schedule_release(node: &Arc<Node>, claim: &Arc<Claim>) {
+pub(crate) fn schedule_release(node: &Arc<NodeEntry>, claim: &Arc<Claim>) {
     let settings = &node.settings;
     let now = settings.now();
     let due = now + settings.base_timeout(claim.ledger.ttl()).min(MAX_BACKOFF);
@@ -45,7 +45,7 @@ pub(crate) fn schedule_release(node: &Arc<Node>, claim: &Arc<Claim>) {
 
 /// The task that retries the pending releases of one node.
 struct Reaper {
-    node: Arc<Node>,
+    node: Arc<NodeEntry>,
     /// The ID that the queue assigned to this reaper. The queue uses it to recognize a reaper that was
     /// replaced.
     id: u64,
@@ -105,7 +105,7 @@ impl Drop for Reaper {
 }
 
 /// Sends one retry of the claim's release to `node`, and waits for the reply or the timeout.
-async fn retry_release(node: &Arc<Node>, claim: &Arc<Claim>) -> NodeOutcome {
+async fn retry_release(node: &Arc<NodeEntry>, claim: &Arc<Claim>) -> NodeOutcome {
     let timeout = node.settings.base_timeout(claim.ledger.ttl());
     let request = Request { claim: claim.clone(), action: Action::RetryRelease, timeout };
     let (mut node_request, mut sent) = (NodeRequest::new(node, slice::from_ref(node), &request), None);
@@ -115,7 +115,7 @@ async fn retry_release(node: &Arc<Node>, claim: &Arc<Claim>) -> NodeOutcome {
 }
 
 /// Calls `change` with the node's cleanup queue locked, and reports the queue's new length to the telemetry.
-fn with_queue<T>(node: &Node, change: impl FnOnce(&mut Queue) -> T) -> T {
+fn with_queue<T>(node: &NodeEntry, change: impl FnOnce(&mut Queue) -> T) -> T {
     let (output, before, after) = node.cleanup.with(change);
     node.telemetry.pending_releases(node.position, before, after);
     output
