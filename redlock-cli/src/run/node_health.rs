@@ -8,6 +8,8 @@ use std::{
 
 use redlock_redis_rs::{BackendErrorKind, admission::group_replies};
 
+use crate::servers::quorum;
+
 /// Whether a quorum of the nodes can vote, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Quorum {
@@ -26,7 +28,7 @@ impl Quorum {
     pub(crate) fn next(self, nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
         // A node with a tolerated fault may be down, so it must not help to end an outage.
         let threshold = if is_acquired && self == Self::Outage { 1 } else { FAILURE_THRESHOLD };
-        let quorum = nodes.len() / 2 + 1;
+        let quorum = quorum(nodes.len());
         let working = || nodes.iter().filter(|node| node.failures < threshold);
         if working().count() < quorum {
             Self::Outage
@@ -165,7 +167,7 @@ pub(crate) fn failing_minority(
 ) -> Option<String> {
     let faults = group_replies(nodes.iter().filter_map(|node| Some((node.name.clone(), fault(node)?))));
     let working = nodes.iter().filter(|node| node.failures == 0 && fault(node).is_none()).count();
-    (!faults.is_empty() && working > nodes.len() / 2).then_some(faults)
+    (!faults.is_empty() && working >= quorum(nodes.len())).then_some(faults)
 }
 
 /// The number of consecutive failures after which a node counts as failing. A single failure may only mean
