@@ -12,6 +12,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use futures_util::FutureExt as _;
 use redlock_core::{BackendError, Resources, node::Answer};
 
 use crate::{
@@ -87,6 +88,25 @@ impl<C: ClientConnection> Call<'_, C> {
             }
             Some(facts)
         })
+    }
+
+    /// Fails with an unsent error if the connection has closed unnoticed while it was idle.
+    ///
+    /// A release that finds no keys proves a loss only if no earlier copy can have removed them. The
+    /// release's own error cannot show that, even at its first poll, because the thread may have been
+    /// preempted for a whole round trip. This method therefore polls a harmless command once, and drops it.
+    /// The server sees that command only after such a preemption.
+    pub(crate) fn ensure_open(&self, keys: &Resources) -> Result<(), BackendError> {
+        if let Some((number, mut connection)) = self.link.idle_connection(self.deadline.start)
+            && connection.hides_closing()
+            && self.link.dialect.uses_scripts()
+            && let Some(Err(error)) =
+                connection.send(C::pack(&Command::nothing(keys)), self.deadline.timeout).now_or_never()
+            && error.is_disconnected()
+        {
+            return self.link.in_flight(&self.deadline).receive(number, Err(error.unsent())).map(drop);
+        }
+        Ok(())
     }
 
     /// Sends a command once, and finds out which server replied if that is necessary. `parse` returns `None`
@@ -201,7 +221,6 @@ mod tests {
         sync::atomic::{AtomicU8, Ordering},
     };
 
-    use futures_util::FutureExt as _;
     use redlock_core::{
         BackendErrorKind, LockBackend as _, Runtime, TokioRuntime,
         node::{Extend, Release},

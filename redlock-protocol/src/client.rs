@@ -72,14 +72,11 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Returns `true` if `error` is how the client library fails a command on a connection that was already
-    /// closed. A release that fails with such an error at its first poll counts as unsent.
-    ///
-    /// The first poll alone proves too little, because a thread can be preempted for a whole round trip.
+    /// Returns `true` if only a command can reveal that the connection is closed, and the client library then
+    /// fails that command at its first poll. The library should skip a command that is dropped before it is
+    /// sent.
     #[doc(hidden)] // Only redis-rs needs it, because it cannot implement `is_closed`.
-    #[must_use]
-    fn may_be_unsent(error: &BackendError) -> bool {
-        let _ = error;
+    fn hides_closing(&self) -> bool {
         false
     }
 

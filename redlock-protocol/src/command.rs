@@ -265,6 +265,11 @@ impl<'a> Command<'a> {
         Some(Self { script: Some(self.script?.stamped(fresh.is_some())), fresh, ..self })
     }
 
+    /// Returns a command that does nothing on the server that stores `keys`.
+    pub(crate) fn nothing(keys: &'a Resources) -> Self {
+        Self::eval(&scripts::NOTHING, keys, [None; 3])
+    }
+
     /// Returns a stamped command that only asks the server that stores `keys` for its report.
     pub(crate) fn stamped_report(keys: &'a Resources) -> Self {
         Self { fresh: Some(""), ..Self::eval(scripts::NOTHING.stamped(true), keys, [None; 3]) }

@@ -129,6 +129,11 @@ impl Dialect {
         Err(all_commands_denied(&denial))
     }
 
+    /// Returns `false` once the dialect has fallen back to native commands.
+    pub(crate) fn uses_scripts(&self) -> bool {
+        self.removal().is_none()
+    }
+
     /// Returns `true` if native commands could handle this lock. They support only an exclusive lock on a
     /// single key.
     fn may_be_native(&self, resources: &Resources, shared: bool) -> bool {

@@ -89,6 +89,8 @@ struct State<C: ClientConnection> {
     /// The error of the last connection attempt, which is added to timeout errors. A successful attempt
     /// clears it.
     connect_error: Option<BackendError>,
+    /// When the latest request started.
+    last_used: Option<Instant>,
 }
 
 /// Whether a link currently has a connection.
@@ -177,6 +179,7 @@ impl<C: ClientConnection> Link<C> {
             reconnect: Reconnect::new(),
             untrusted_up_to: NO_CONNECTION,
             connect_error: None,
+            last_used: None,
         };
         let dialect = if leads_to == LeadsTo::Cluster { Dialect::scripts() } else { Dialect::new() };
         Self {
@@ -325,9 +328,17 @@ impl<C: ClientConnection> Link<C> {
         if self.is_orphaned() {
             return None;
         }
-        let state = self.state();
+        let mut state = self.state();
+        state.last_used = Some(now);
         let (connection, accepted) = (self.usable_connection(&state, now)?, accept(&state.server)?);
         Some((state.latest, connection.clone(), accepted))
+    }
+
+    /// Returns the open connection and its number, unless a request has used the link just before `now`.
+    pub(crate) fn idle_connection(&self, now: Instant) -> Option<(u64, C)> {
+        let is_idle = self.state().last_used.is_none_or(|used| now >= used + IDLE_AFTER);
+        let (number, connection, ()) = is_idle.then(|| self.open_connection(now, |_| Some(())))??;
+        Some((number, connection))
     }
 
     /// Returns the guard for a command that is about to be sent. Pass the command's reply to the guard.
@@ -491,6 +502,9 @@ fn closed_error() -> BackendError {
     BackendError::new(BackendErrorKind::Indeterminate, "the connection was closed").disconnected()
 }
 
+/// How long a connection must be unused to count as idle. On a busier connection, other requests notice that
+/// it has closed.
+const IDLE_AFTER: Duration = Duration::from_millis(100);
 /// The connection number that means "no connection". Real connections have positive numbers.
 pub(crate) const NO_CONNECTION: u64 = 0;
 

@@ -5,8 +5,6 @@
 
 use std::{
     fmt,
-    future::poll_fn,
-    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -192,18 +190,9 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         let facts = if request.is_resent { Facts::IfCheap(request.resources) } else { Facts::Unneeded };
         let call = self.call(request.timeout, request.caller_enforces_timeout, facts);
-        let mut release = pin!(call.link.dialect.send_release(&request, |command| call.send(command)));
-        let mut polls = 0_u64;
-        let counted = poll_fn(|cx| {
-            polls += 1;
-            release.as_mut().poll(cx)
-        });
-        match counted.await {
+        call.ensure_open(request.resources)?;
+        match call.link.dialect.send_release(&request, |command| call.send(command)).await {
             Err(error) if is_wrong_type(&error) => Ok(ReleaseReply::NotHeld.into()),
-            // A connection that fails like this without waiting was closed before the request, so the server
-            // never got it. Other requests do not rely on this, because a wrong guess would leave their keys
-            // behind.
-            Err(error) if polls == 1 && C::may_be_unsent(&error) => Err(error.unsent()),
             released => released,
         }
     }

@@ -15,7 +15,7 @@ use redlock_protocol::{self as server, ClientConnection, Command};
 #[cfg(feature = "cluster")]
 use crate::ordered_cluster::{self, OrderedConnection};
 use crate::{
-    error::{classify, error_line, is_broken_pipe},
+    error::{classify, error_line},
     packed::Packed,
     runtime::{runtime, unconstrained},
 };
@@ -97,8 +97,8 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
         self.location() == Location::Hidden
     }
 
-    fn may_be_unsent(error: &BackendError) -> bool {
-        error.is_disconnected() && is_broken_pipe(error)
+    fn hides_closing(&self) -> bool {
+        matches!(self, Self::Server(..) | Self::CallerManaged(_))
     }
 
     fn is_closed(&self) -> bool {

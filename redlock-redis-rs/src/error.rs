@@ -5,8 +5,6 @@
 //! original text. Errors from redis-rs itself are classified here, by their message if their kind is too
 //! general.
 
-use std::{error::Error as _, io};
-
 use redis::{ErrorKind, RedisError};
 use redlock_core::{BackendError, BackendErrorKind};
 use redlock_protocol as server;
@@ -77,12 +75,6 @@ pub(crate) fn error_line(error: &RedisError) -> Option<String> {
     // output spells some codes differently from the server.
     let words = [select_code.or(error.code()), error.detail()];
     Some(words.into_iter().flatten().collect::<Vec<_>>().join(" "))
-}
-
-/// Returns whether redis-rs has reported a broken pipe, as it does for a command on a closed connection. When
-/// a connection breaks, the oldest command in flight gets the socket's error instead.
-pub(crate) fn is_broken_pipe(error: &BackendError) -> bool {
-    error.source().is_some_and(|source| source.to_string() == io::ErrorKind::BrokenPipe.to_string())
 }
 
 /// Marks an error reply as received during connection setup, so that `classify` knows that no lock request

@@ -27,7 +27,7 @@ impl Monitor {
     /// Returns the names of the commands recorded before the next command that contains `marker`.
     ///
     /// The result omits commands that scripts call. It also omits the probe script that the library sends
-    /// alongside some requests to learn about the server.
+    /// alongside some requests to learn about the server, and the empty script that can precede a release.
     pub fn until(&mut self, marker: &str) -> Vec<String> {
         let name = |line: String| line.split('"').nth(1).expect("a quoted name").to_owned();
         self.lines_until(marker).into_iter().map(name).collect()
@@ -42,7 +42,7 @@ impl Monitor {
             if line.contains(marker) {
                 return lines;
             }
-            if !line.contains(" lua] ") && !line.contains("evalsha:1") {
+            if [" lua] ", "evalsha:1", "\"return 1\""].iter().all(|omitted| !line.contains(omitted)) {
                 lines.push(line);
             }
         }

@@ -1,8 +1,19 @@
 //! Tests the results and the messages of calls that real servers cannot confirm.
 
-use std::{assert_matches, time::Duration};
+use std::{
+    assert_matches,
+    future::ready,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
+use redis::{Cmd, Pipeline, RedisFuture, Value, aio::ConnectionLike};
 use redlock_core::{Error, Redlock, TokioRuntime, UnlockOutcome};
+use redlock_redis_rs::RedisBackend;
 use redlock_tests::harness::{
     adapter::Adapter,
     proxy::{AfterDrop, Proxy},
@@ -101,8 +112,55 @@ async fn unlock_reports_the_loss_if_its_idle_connection_had_closed() {
         // A caller's fred client fails requests until it has reconnected.
         assert!(kind < 3 || eventually(SOON, || server.info("clients", "connected_clients") >= 3.0).await);
         other.unlock().await.unwrap();
+        // Nothing happens while a connection is idle, so there is no event to wait for.
+        tokio::time::sleep(Duration::from_millis(100)).await;
         let unlocked = lock.unlock().await;
         assert_matches!(unlocked, Err(Error::Lost(_)), "{kind}");
+    }
+}
+
+/// A connection that removes the keys of a release, and then reports a broken pipe within the same poll. A
+/// thread sees that if it is preempted for a whole round trip.
+#[derive(Clone, Default)]
+struct CutWithinOnePoll(Arc<AtomicBool>);
+
+impl ConnectionLike for CutWithinOnePoll {
+    fn req_packed_command<'a>(&'a mut self, command: &'a Cmd) -> RedisFuture<'a, Value> {
+        let text = String::from_utf8_lossy(&command.get_packed_command()).into_owned();
+        Box::pin(ready(match text.contains("'DEL'") {
+            true if self.0.swap(true, Ordering::Relaxed) => Ok(Value::Int(0)),
+            true => Err(io::Error::from(io::ErrorKind::BrokenPipe).into()),
+            false => Ok(Value::Array(vec![Value::Int(1), Value::BulkString(b"refused:mock".to_vec())])),
+        }))
+    }
+
+    fn req_packed_commands<'a>(
+        &'a mut self,
+        _: &'a Pipeline,
+        _: usize,
+        _: usize,
+    ) -> RedisFuture<'a, Vec<Value>> {
+        unreachable!("the library sends no pipelines")
+    }
+
+    fn get_db(&self) -> i64 {
+        0
+    }
+}
+
+#[tokio::test]
+async fn release_that_fails_at_its_first_poll_may_have_been_sent() {
+    for idle in [Duration::ZERO, Duration::from_millis(150)] {
+        let node = RedisBackend::new(CutWithinOnePoll::default());
+        let lock = Redlock::builder(TokioRuntime::current())
+            .node(node)
+            .build()
+            .unwrap()
+            .lock("x", TTL)
+            .await
+            .unwrap();
+        tokio::time::sleep(idle).await;
+        assert_matches!(lock.unlock().await, Ok(UnlockOutcome::Unconfirmed { .. }), "{idle:?}");
     }
 }
 

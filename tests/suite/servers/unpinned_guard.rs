@@ -196,12 +196,14 @@ async fn burst_of_first_calls_computes_few_reports_on_a_callers_connection_or_a_
         (adapter.over_callers_connection(&server[0].url()).await, &server[..])
     };
     let (redlock, calls) = (builder(node).build().unwrap(), 5_000);
-    let info_calls = || servers.iter().map(|server| server.calls("info")).sum::<u64>();
-    let before = info_calls();
-    let locks = (0..calls).map(|call| tokio::spawn(redlock.try_lock(call.to_string(), TTL).into_future()));
+    let count = |command| servers.iter().map(|server| server.calls(command)).sum::<u64>();
+    let before = count("info");
+    // On a busy machine, a request can exceed the 2 s that a Cluster's server has, so the calls may retry.
+    let locks = (0..calls)
+        .map(|call| tokio::spawn(redlock.lock(call.to_string(), TTL).acquire_timeout(SOON).into_future()));
     join_all(locks).await.into_iter().for_each(|lock| lock.unwrap().unwrap().forget());
-    // Each call reads one section of `INFO`, and each report reads five more.
-    let reports = (info_calls() - before - calls) / 5;
+    // Each attempt runs `SET` and reads one section of `INFO`, and each report reads five more sections.
+    let reports = (count("info") - before - count("set")) / 5;
     assert!((1..50).contains(&reports), "{reports}");
 }
 
