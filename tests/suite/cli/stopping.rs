@@ -183,7 +183,7 @@ fn script_that_keeps_replacing_itself_is_killed() {
     let wrapper = r#"
 cat >step <<'END'
 trap '' TERM
-[ $1 = 200 ] && echo >up
+[ $1 = 20 ] && echo >up
 if [ -e released ] || [ $1 = 9000 ]; then echo "step $1 survived"; else sh step $(($1 + 1)) & fi
 END
 { "$@"; echo $? >released; } | cat"#;
