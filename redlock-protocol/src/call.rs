@@ -92,10 +92,10 @@ impl<C: ClientConnection> Call<'_, C> {
 
     /// Fails with an unsent error if the connection has closed unnoticed while it was idle.
     ///
-    /// A release that finds no keys proves a loss only if no earlier copy can have removed them. The
-    /// release's own error cannot show that, even at its first poll, because the thread may have been
-    /// preempted for a whole round trip. This method therefore polls a harmless command once, and drops it.
-    /// The server sees that command only after such a preemption.
+    /// A resent release that finds no keys proves a loss only if the first copy was never sent. Even an error
+    /// at that copy's first poll cannot prove this, because a thread can be preempted for a whole round trip.
+    /// This method therefore polls a harmless command once, and drops it. The server sees that command only
+    /// after such a preemption.
     pub(crate) fn ensure_open(&self, keys: &Resources) -> Result<(), BackendError> {
         if let Some((number, mut connection)) = self.link.idle_connection(self.deadline.start)
             && connection.hides_closing()

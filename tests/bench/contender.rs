@@ -6,7 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use redlock_core::{LockRequest, Redlock};
+use futures_util::future::join_all;
+use redlock_core::{LockRequest, Redlock, TokioRuntime};
 use rslock::LockManager;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::task::JoinSet;
@@ -31,6 +32,15 @@ pub(crate) type MakeRequest = fn(&Redlock, &str) -> LockRequest;
 impl Contender {
     pub(crate) fn ours(adapter: Adapter, urls: &[String]) -> Self {
         Self::Ours(adapter.manager_of(urls.to_vec()).build().expect("the nodes are valid"), plain)
+    }
+
+    /// Returns this library over one `ConnectionManager` for each server.
+    pub(crate) async fn over_callers_connections(urls: &[String]) -> Self {
+        let nodes = join_all(urls.iter().map(|url| Adapter::RedisRs.over_callers_connection(url))).await;
+        Self::Ours(
+            Redlock::builder(TokioRuntime::current()).nodes(nodes).build().expect("the nodes are valid"),
+            plain,
+        )
     }
 
     pub(crate) async fn floor(adapter: Adapter, urls: &[String]) -> Self {

@@ -43,10 +43,11 @@ fn busy(plan: &Plan, servers: usize, label: &str) -> Vec<Line> {
         thread::sleep(Duration::from_secs(1));
     }
     let urls = urls(&servers);
-    let [ours, floor, fred, fred_floor, rslock] = plan.block_on(async {
+    let [ours, floor, fred, fred_floor, rslock, managed] = plan.block_on(async {
         let [ours, floor, fred, fred_floor] = adapters(&urls).await;
         let rslock = Contender::Rslock(LockManager::new(urls.clone()));
-        rounds(plan, &[ours, floor, fred, fred_floor, rslock], MANY_TASKS).await
+        let managed = Contender::over_callers_connections(&urls).await;
+        rounds(plan, &[ours, floor, fred, fred_floor, rslock, managed], MANY_TASKS).await
     });
     let to_rslock = |what: &str, figure| {
         Line::new(format!("{label}: {what}, relative to rslock"), "", ratio(&ours, &rslock, figure))
@@ -59,6 +60,11 @@ fn busy(plan: &Plan, servers: usize, label: &str) -> Vec<Line> {
             &ours,
             &floor,
             Sample::cpu_per_cycle,
+        ),
+        Line::new(
+            format!("{label} over a caller's connection: throughput, relative to opening the URL"),
+            "",
+            ratio(&managed, &ours, Sample::per_second),
         ),
         to_rslock("throughput", Sample::per_second),
         to_rslock("latency (p99) of lock and unlock", Sample::p99),

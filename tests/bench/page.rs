@@ -30,9 +30,11 @@ const SHOWN: &[&str] = &[
     "64 tasks: throughput, relative to hand-written requests",
     "64 tasks with fred: throughput, relative to hand-written requests",
     "64 tasks: throughput, relative to rslock",
+    "64 tasks over a caller's connection: throughput, relative to opening the URL",
     "one server, 64 tasks: throughput, relative to hand-written requests",
     "one server, 64 tasks with fred: throughput, relative to hand-written requests",
     "one server, 64 tasks: throughput, relative to rslock",
+    "one server, 64 tasks over a caller's connection: throughput, relative to opening the URL",
     "64 tasks, one of three servers frozen (SIGSTOP): throughput, relative to hand-written requests \
      with all servers up",
     "16 processes competing for one lock: attempts per acquisition",

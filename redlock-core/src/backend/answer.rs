@@ -51,12 +51,13 @@ pub enum Uptime {
     ///
     /// A node that never loses a key before its TTL expires may report [`Duration::MAX`].
     AtLeast(Duration),
-    /// The backend does not know its server yet. The reply is not a vote on a new lock, and the call retries.
+    /// The server's uptime has not arrived yet. The reply counts as a temporary error, not as a vote on a new
+    /// lock.
     Pending,
     /// The server's report is unusable for now, for the given reason. The server votes under the default
     /// guard, but not with `max_ttl`.
     Unreliable(&'static str),
-    /// The uptime will never be known, for the given reason, which should tell the user what to do. The
+    /// The uptime will never be known. The text should tell the user why, and what to do. The
     /// server votes under the default guard. With `max_ttl`, it is rejected unless `unknown_uptime_votes` is
     /// set.
     Unavailable(&'static str),

@@ -1,4 +1,4 @@
-//! Words the errors that tell the user why a server may not vote, and what to do about it.
+//! Builds the errors that tell the user why a server may not vote, and what to do about it.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{
 pub(super) fn hides_info() -> BackendError {
     rejected(format!(
         "the client cannot read the server's INFO, so restarts and eviction would go unnoticed; add +info \
-         (over your own connection, also +eval) to the Redis user's ACL rules and do not rename INFO, or \
+         (and +eval on a caller-managed connection) to the Redis user's ACL rules and do not rename INFO, or \
          accept that risk with {UNKNOWN_UPTIME_VOTES}"
     ))
 }
@@ -38,7 +38,7 @@ pub(super) fn under_max_ttl(uptime: Duration, max_ttl: Duration) -> BackendError
     ))
 }
 
-/// Returns the error for a server whose uptime `max_ttl` needs, but will never learn.
+/// Returns the error for a server that cannot report the uptime for `max_ttl`.
 pub(super) fn lacks_uptime(reason: &str) -> BackendError {
     rejected(format!("{reason}; {UNKNOWN_UPTIME_VOTES} lets the server vote anyway"))
 }
@@ -69,9 +69,8 @@ pub(super) fn must_wait(lifetime: &Lifetime, wait: Wait) -> BackendError {
         Cause::Start => "has just started",
     };
     let remedy = if wait.length > SHORT_WAIT {
-        "the lock's TTL sets this wait, but need not cover the job: `using` extends a short TTL for as long as \
-         the work runs; once running holders have finished, switch every client of this lock to `using`, or two \
-         can hold it; "
+        "the lock's TTL sets this wait, and `using` extends a short TTL for as long as the work runs; let running \
+         holders finish, and then switch every client of this lock to `using`, or two can hold it; "
     } else if lifetime.needs_append_only_file() {
         "a new single server with a volume does not wait if you start it with `--appendonly yes`, but that flag \
          erases an existing server's data; "
