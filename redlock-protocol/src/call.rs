@@ -94,8 +94,8 @@ impl<C: ClientConnection> Call<'_, C> {
     ///
     /// A resent release that finds no keys proves a loss only if the first copy was never sent. Even an error
     /// at that copy's first poll cannot prove this, because a thread can be preempted for a whole round trip.
-    /// This method therefore polls a harmless command once, and drops it. The server sees that command only
-    /// after such a preemption.
+    /// This method therefore polls a harmless command once, and drops it. Another thread may still send that
+    /// command in between.
     pub(crate) fn ensure_open(&self, keys: &Resources) -> Result<(), BackendError> {
         if let Some((number, mut connection)) = self.link.idle_connection(self.deadline.start)
             && connection.hides_closing()
