@@ -80,18 +80,20 @@ impl<'a> NodeRequest<'a> {
             start: Moment::now(&*node.settings.runtime),
             in_flight: node.begin_request(),
         });
+        let mut facts = ().into();
         let polled = catch_unwind(AssertUnwindSafe(|| {
             let is_resent = started.resends.unanswered().is_some();
-            let polled = started.call.get_or_insert_with(|| request.call(node, is_resent)).poll(node, cx);
+            let call = started.call.get_or_insert_with(|| request.call(node, is_resent));
+            let polled = call.poll(node, &mut facts, cx);
             if polled.is_ready() {
                 started.call = None;
             }
             polled
         }));
-        let (mut reply, facts) = match polled {
+        let mut reply = match polled {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(reply)) => reply,
-            Err(panic) => (node.failed(BackendError::panicked(&*panic)), ().into()),
+            Err(panic) => node.failed(BackendError::panicked(&*panic)),
         };
         if let NodeOutcome::Failed(error) = &reply.outcome
             && started.resends.is_due_after(error)
