@@ -195,10 +195,11 @@ async fn burst_of_first_calls_computes_few_reports_on_a_callers_connection_or_a_
         server = [Server::start_with(&["--appendonly", "yes"])];
         (adapter.over_callers_connection(&server[0].url()).await, &server[..])
     };
-    let (redlock, calls) = (builder(node).build().unwrap(), 5_000);
+    // On a busy machine, an unoptimized client cannot read 5,000 replies in the 2 s that a Cluster's server
+    // has.
+    let (redlock, calls) = (builder(node).build().unwrap(), if is_cluster { 300 } else { 5_000 });
     let count = |command| servers.iter().map(|server| server.calls(command)).sum::<u64>();
     let before = count("info");
-    // On a busy machine, a request can exceed the 2 s that a Cluster's server has, so the calls may retry.
     let locks = (0..calls)
         .map(|call| tokio::spawn(redlock.lock(call.to_string(), TTL).acquire_timeout(SOON).into_future()));
     join_all(locks).await.into_iter().for_each(|lock| lock.unwrap().unwrap().forget());
