@@ -16,7 +16,7 @@ use futures_util::FutureExt as _;
 use redlock_core::{BackendError, Resources, node::Answer};
 
 use crate::{
-    client::ClientConnection,
+    client::{ClientConnection, LeadsTo},
     command::Command,
     denial::{is_hash_denied, retryable_denial},
     futures::{box_cold, within},
@@ -99,6 +99,8 @@ impl<C: ClientConnection> Call<'_, C> {
     pub(crate) fn ensure_open(&self, keys: &Resources) -> Result<(), BackendError> {
         if let Some((number, mut connection)) = self.link.idle_connection(self.deadline.start)
             && connection.hides_closing()
+            // A Cluster client replaces its own connections, and would always send the command.
+            && self.link.leads_to != LeadsTo::Cluster
             && self.link.dialect.uses_scripts()
             && let Some(Err(error)) =
                 connection.send(C::pack(&Command::nothing(keys)), self.deadline.timeout).now_or_never()

@@ -89,6 +89,21 @@ async fn all_lock_operations_work_on_keys_in_any_slot() {
     assert_operations_work_across_slots(&cluster, &RedisBackend::new(connection)).await;
 }
 
+/// A Cluster connection would send the extra script, whose failure could cost the release a try after a
+/// failover.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn release_over_an_idle_cluster_connection_is_one_script() {
+    let cluster = Cluster::start_stable(1);
+    let client = redis::cluster::ClusterClient::new(cluster.urls()).unwrap();
+    let node = RedisBackend::new(client.get_async_connection().await.unwrap());
+    for _ in 0..5 {
+        // Nothing happens while a connection is idle, so there is no event to wait for.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        node.release(Release::new(&"a".into(), &TOKEN.parse().unwrap(), SOON)).await.unwrap();
+    }
+    assert_eq!(cluster.servers[0].calls("eval"), 5);
+}
+
 /// Locks, extends, inspects and releases 20 pairs of keys. Each pair has its own hash tag, so that the pairs
 /// are spread over the primaries.
 async fn assert_operations_work_across_slots(cluster: &Cluster, node: &(impl LockBackend + Clone)) {
