@@ -1,5 +1,7 @@
 //! Operates on a primary and its replica, which three Sentinels monitor.
 
+use std::collections::HashMap;
+
 use rand::rngs::ChaCha8Rng;
 
 use super::{Deployment, Operation, RESOURCES, client::Client, excuses::Failover, load::Load};
@@ -50,6 +52,18 @@ impl OperatedSentinels {
         });
     }
 
+    /// Waits until no Sentinel can undo the next promotion. A Sentinel that has not seen the former primary
+    /// become a replica assumes that this server was never demoted, and demotes it again.
+    fn wait_until_sentinels_see_the_replica(&self) {
+        wait_until("all Sentinels have seen the replica in its role", || {
+            self.sentinels.iter().all(|sentinel| {
+                let replicas: Vec<HashMap<String, String>> =
+                    sentinel.command(&["SENTINEL", "REPLICAS", MASTER]);
+                replicas.iter().any(|replica| replica["role-reported"] == "slave")
+            })
+        });
+    }
+
     fn wait_until_settled(&self) {
         self.wait_until_sentinels_agree();
         self.servers[1].wait_for_replication_from(&self.servers[0]);
@@ -84,6 +98,10 @@ impl Deployment for OperatedSentinels {
 
     fn operate(&mut self, operation: Operation, load: &Load, _: &mut ChaCha8Rng) -> Option<Failover> {
         self.wait_until_settled();
+        let is_failover = matches!(operation, Operation::PlannedFailover | Operation::Crash);
+        if is_failover {
+            self.wait_until_sentinels_see_the_replica();
+        }
         let began = now();
         match operation {
             // The former primary continues to grant locks until a Sentinel demotes it.
@@ -108,7 +126,6 @@ impl Deployment for OperatedSentinels {
             Operation::Reshard => unreachable!("a single primary has no slots"),
         }
         self.wait_until_settled();
-        let is_failover = matches!(operation, Operation::PlannedFailover | Operation::Crash);
         is_failover.then(|| Failover { resources: (0..RESOURCES).collect(), began, ended: now() })
     }
 }
