@@ -27,6 +27,13 @@ async fn start() -> (Server, Client) {
     (server, client)
 }
 
+/// Returns a lock manager for `node` that works even if the Redis user may not run scripts. Without scripts,
+/// the node cannot report its server's uptime.
+fn manager(node: FredBackend) -> Redlock {
+    let builder = Redlock::builder(TokioRuntime::current()).node(node).node_timeout(s(10));
+    builder.unknown_uptime_votes().build().unwrap()
+}
+
 /// fred mistakes an array of three values that begins with `message` for a pub/sub message, and discards it.
 /// Without scripts, the node acquires a lock with `SET`.
 #[rstest]
@@ -44,9 +51,7 @@ async fn discarded_reply_of_the_application_does_not_grant_a_held_lock(
         }
         server.command::<()>(&["ACL", "SETUSER", "default", "-@scripting"]);
     }
-    let redlock =
-        Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(s(10)).build().unwrap();
-    redlock.lock("warm", TTL).await.unwrap().unlock().await.unwrap();
+    manager(node.clone()).lock("warm", TTL).await.unwrap().unlock().await.unwrap();
 
     // Like the lock manager, the test uses a new lock token for each attempt.
     let names = ["first", "held", "last", "spare"].map(Resources::from);
@@ -71,8 +76,7 @@ async fn grant_is_confirmed_although_its_release_follows_at_once() {
         server.command::<()>(&["ACL", "SETUSER", "default", "-@scripting"]);
     }
     let node = FredBackend::over(client);
-    let builder = Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(s(10));
-    builder.build().unwrap().lock("warm", TTL).await.unwrap().unlock().await.unwrap();
+    manager(node.clone()).lock("warm", TTL).await.unwrap().unlock().await.unwrap();
     let name = Resources::from("x");
     for number in 0..2_000 {
         let token = format!("{number:040}").parse().unwrap();
@@ -96,8 +100,7 @@ async fn contention_over_the_applications_client_causes_no_other_error() {
     let contend = async |number: usize| {
         let client = Client::new(Config::from_url(&server.url()).unwrap(), None, None, None);
         client.init().await.unwrap();
-        let builder = Redlock::builder(TokioRuntime::current()).node(FredBackend::over(client));
-        let redlock = builder.node_timeout(s(10)).build().unwrap();
+        let redlock = manager(FredBackend::over(client));
         drop(redlock.lock(format!("warm {number}"), TTL).await.unwrap());
         for _ in 0..100 {
             match redlock.try_lock("contended", TTL).await {
