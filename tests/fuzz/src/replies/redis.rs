@@ -225,10 +225,12 @@ impl ConnectionLike for MockConnection {
             Arg::Simple(bytes) => bytes.to_vec(),
             _ => panic!("the adapter sent a cursor argument"),
         };
-        self.received
-            .lock()
-            .expect("the mutex is not poisoned")
-            .push(command.args_iter().map(bytes).collect());
+        let arguments: Vec<_> = command.args_iter().map(bytes).collect();
+        // Before a release, the adapter can send this script to check that the connection is open.
+        if arguments.get(1).is_some_and(|script| script == b"return 1") {
+            return Box::pin(async { Ok(Value::Int(1)) });
+        }
+        self.received.lock().expect("the mutex is not poisoned").push(arguments);
         Box::pin(async { self.answer.clone() })
     }
 
