@@ -89,8 +89,8 @@ async fn all_lock_operations_work_on_keys_in_any_slot() {
     assert_operations_work_across_slots(&cluster, &RedisBackend::new(connection)).await;
 }
 
-/// A Cluster connection would send the extra script, whose failure could cost the release a try after a
-/// failover.
+/// Before a release, the node checks other idle connections with the script `return 1`. It must not check a
+/// Cluster connection, because a check that fails after a failover can leave the release unconfirmed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn release_over_an_idle_cluster_connection_is_one_script() {
     let cluster = Cluster::start_stable(1);

@@ -195,8 +195,8 @@ async fn burst_of_first_calls_computes_few_reports_on_a_callers_connection_or_a_
         server = [Server::start_with(&["--appendonly", "yes"])];
         (adapter.over_callers_connection(&server[0].url()).await, &server[..])
     };
-    // On a busy machine, an unoptimized client cannot read 5,000 replies in the 2 s that a Cluster's server
-    // has.
+    // A request to a Cluster times out after 2 s. On a busy machine, an unoptimized client cannot read 5,000
+    // replies in that time.
     let (redlock, calls) = (builder(node).build().unwrap(), if is_cluster { 300 } else { 5_000 });
     let count = |command| servers.iter().map(|server| server.calls(command)).sum::<u64>();
     let before = count("info");
