@@ -172,8 +172,8 @@ impl NodeMonitor {
     fn record_standing(&self, position: usize, eligibility: &Eligibility) {
         let mut state = self.state();
         let (is_acquired, now) = (state.is_acquired, Instant::now());
-        let Some(error) = &eligibility.no_vote else { return };
         let node = &mut state.nodes[position];
+        let Some(error) = &eligibility.no_vote else { return node.clear_guard() };
         match (eligibility.wait, eligibility.unmet_max_ttl) {
             (Some(wait), Some(max_ttl)) => {
                 let reason =
@@ -199,9 +199,10 @@ impl NodeMonitor {
         state.removals += usize::from(matches!(answer, NodeOutcome::Removed));
         let node = &mut state.nodes[position];
         let mut reply = answer.describe(operation != Operation::Acquire);
+        let guard_reason = node.guard_reason(now).filter(|_| error.is_none());
         // The reason for a wait contains a countdown, which must not make `--verbose` repeat the reply.
-        let gist = (reply.clone(), error.is_none() && node.is_guarded(now));
-        if let (true, Some(reason)) = (gist.1, &node.guard_reason) {
+        let gist = (reply.clone(), guard_reason.is_some());
+        if let Some(reason) = guard_reason {
             reply += &format!(", {reason}");
         }
         node.record_reply(operation, &reply, error, now);

@@ -28,11 +28,17 @@ impl Quorum {
     pub(crate) fn next(self, nodes: &[NodeHealth], is_acquired: bool, now: Instant) -> Self {
         // A node with a tolerated fault may be down, so it must not help to end an outage.
         let threshold = if is_acquired && self == Self::Outage { 1 } else { FAILURE_THRESHOLD };
+        // The end of a guard is an estimate. After reporting `Guarded`, count a node only once a reply shows
+        // that it may vote. In the other states, trust the estimate, to avoid a false alarm.
+        let may_vote = |node: &&NodeHealth| match self {
+            Self::Guarded => node.guard.is_none(),
+            Self::Available | Self::Outage => node.guard_reason(now).is_none(),
+        };
         let quorum = quorum(nodes.len());
         let working = || nodes.iter().filter(|node| node.failures < threshold);
         if working().count() < quorum {
             Self::Outage
-        } else if !is_acquired && working().filter(|node| !node.is_guarded(now)).count() < quorum {
+        } else if !is_acquired && working().filter(may_vote).count() < quorum {
             Self::Guarded
         } else {
             Self::Available
@@ -83,10 +89,18 @@ pub(crate) struct NodeHealth {
     /// The reason why the lock manager does not count this node's vote even though the node replies. This
     /// happens when the server evicts keys, or when two nodes point to the same server.
     no_vote_reason: Option<String>,
-    /// When the restart guard lets the node vote again, if the guard has ever applied to it.
-    guard_end: Option<Instant>,
-    /// The explanation of the latest wait, which is appended to the node's replies until `guard_end`.
-    pub(crate) guard_reason: Option<String>,
+    /// The node's latest wait under the restart guard. It stays set, even after its estimated end, until a
+    /// reply shows that the node may vote.
+    guard: Option<Guard>,
+}
+
+/// A node's wait under the restart guard.
+#[derive(Debug)]
+struct Guard {
+    /// When the node is expected to vote again. Each reply can move this estimate in either direction.
+    end: Instant,
+    /// The explanation of the wait, which is appended to the node's replies until `end`.
+    reason: String,
 }
 
 impl NodeHealth {
@@ -134,7 +148,12 @@ impl NodeHealth {
 
     /// Records that the restart guard keeps the node from voting until `end`.
     pub(crate) fn record_guard(&mut self, end: Instant, reason: String) {
-        (self.guard_end, self.guard_reason) = (Some(end), Some(reason));
+        self.guard = Some(Guard { end, reason });
+    }
+
+    /// Records that a reply has shown that the node may vote on a new lock.
+    pub(crate) fn clear_guard(&mut self) {
+        self.guard = None;
     }
 
     /// Records why the lock manager did not count the node's vote, for example because it was a duplicate. If
@@ -145,9 +164,10 @@ impl NodeHealth {
         }
     }
 
-    /// Returns whether the node is under the restart guard at `now`. The guard can end between two replies.
-    pub(crate) fn is_guarded(&self, now: Instant) -> bool {
-        self.guard_end.is_some_and(|end| now < end)
+    /// Returns the explanation of the node's wait, if the node is under the restart guard at `now`. The guard
+    /// can end between two replies.
+    pub(crate) fn guard_reason(&self, now: Instant) -> Option<&str> {
+        self.guard.as_ref().filter(|guard| now < guard.end).map(|guard| guard.reason.as_str())
     }
 
     /// Returns a description of the node's problem if its vote does not count, or if at least `min_failures`
@@ -313,6 +333,16 @@ mod tests {
     }
 
     #[test]
+    fn quorum_returns_only_after_replies_clear_a_majority_of_guards() {
+        let start = Instant::now();
+        let mut nodes = nodes([0, 0, 0], start);
+        nodes[0].clear_guard();
+        assert_eq!(Quorum::Guarded.next(&nodes, false, start + MAX_TTL), Quorum::Guarded);
+        nodes[1].clear_guard();
+        assert_eq!(Quorum::Guarded.next(&nodes, false, start), Quorum::Available);
+    }
+
+    #[test]
     fn failing_majority_is_an_outage_even_under_the_guard() {
         let now = Instant::now();
         let mut nodes = nodes([0, 0, 0], now);
@@ -333,8 +363,8 @@ mod tests {
     fn restart_puts_a_node_under_the_guard_again() {
         let now = Instant::now();
         let [mut node, ..] = nodes([600, 600, 600], now);
-        assert!(!node.is_guarded(now));
-        node.record_guard(now + MAX_TTL, String::new());
-        assert!(node.is_guarded(now));
+        assert_eq!(node.guard_reason(now), None);
+        node.record_guard(now + MAX_TTL, "restarted".to_owned());
+        assert_eq!(node.guard_reason(now), Some("restarted"));
     }
 }

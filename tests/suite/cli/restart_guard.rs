@@ -1,9 +1,15 @@
 //! Tests what `redlock run` tells the user about servers that are under the restart guard. The cases that
 //! depend on exact timing are unit tests in `redlock-cli/src/run/node_health.rs`.
 
-use std::slice;
+use std::{
+    slice,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
-use redlock_tests::harness::server::Server;
+use redlock_tests::harness::{
+    fake::{Fake, Reply},
+    server::Server,
+};
 
 use crate::cli::process::{CommandLine, Process, soon};
 
@@ -23,6 +29,28 @@ fn waiting_run_names_the_guard_and_starts_its_job_when_the_guard_ends() {
     assert_eq!(messages.last(), Some(&QUORUM_IS_BACK), "{ended:?}");
     // On a busy machine, timeouts can cause further messages.
     assert!(messages.len() == 2 || ended.err.contains("no answer within"), "{ended:?}");
+}
+
+/// A server reports its uptime in whole seconds, so the guard can end up to a second earlier than the run
+/// estimated. The fake server exaggerates that difference.
+#[test]
+fn guard_label_disappears_when_the_server_votes_early() {
+    let has_reported = AtomicBool::new(false);
+    let server = Fake::start(move |command| match &*command.words[0] {
+        "EVAL" if !command.is_lock_request() => {
+            let uptime = if has_reported.swap(true, Ordering::SeqCst) { 9000 } else { 1000 };
+            Reply::say(format!("$22\r\nuptime_in_seconds:{uptime}"))
+        }
+        _ => Reply::usual(command),
+    });
+
+    let line = "run --verbose --ttl 1m --max-ttl 1h x -- true";
+    let ended = CommandLine::without_nodes(line).variable("REDLOCK_NODES", &server.url()).finish();
+
+    assert_eq!(ended.code, 0, "{ended:?}");
+    let (while_waiting, while_held) = ended.err.split_once("redlock: locked ").unwrap();
+    assert!(while_waiting.contains(GUARD) && !while_held.contains(GUARD), "{ended:?}");
+    assert_eq!(quorum_messages(while_waiting).last(), Some(&QUORUM_IS_BACK), "{ended:?}");
 }
 
 #[test]
