@@ -3,7 +3,10 @@
 
 use std::{
     slice,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
 use redlock_tests::harness::{
@@ -35,21 +38,24 @@ fn waiting_run_names_the_guard_and_starts_its_job_when_the_guard_ends() {
 /// estimated. The fake server exaggerates that difference.
 #[test]
 fn guard_label_disappears_when_the_server_votes_early() {
-    let has_reported = AtomicBool::new(false);
+    let uptime = Arc::new(AtomicU32::new(1000));
+    let reported_uptime = uptime.clone();
     let server = Fake::start(move |command| match &*command.words[0] {
         "EVAL" if !command.is_lock_request() => {
-            let uptime = if has_reported.swap(true, Ordering::SeqCst) { 9000 } else { 1000 };
-            Reply::say(format!("$22\r\nuptime_in_seconds:{uptime}"))
+            Reply::say(format!("$22\r\nuptime_in_seconds:{}", reported_uptime.load(Ordering::SeqCst)))
         }
         _ => Reply::usual(command),
     });
-
     let line = "run --verbose --ttl 1m --max-ttl 1h x -- true";
-    let ended = CommandLine::without_nodes(line).variable("REDLOCK_NODES", &server.url()).finish();
+    let process = CommandLine::without_nodes(line).variable("REDLOCK_NODES", &server.url()).start();
+    wait_for_message(&process, |message| message.contains(GUARD));
 
+    uptime.store(9000, Ordering::SeqCst);
+
+    let ended = process.finish();
     assert_eq!(ended.code, 0, "{ended:?}");
     let (while_waiting, while_held) = ended.err.split_once("redlock: locked ").unwrap();
-    assert!(while_waiting.contains(GUARD) && !while_held.contains(GUARD), "{ended:?}");
+    assert!(!while_held.contains(GUARD), "{ended:?}");
     assert_eq!(quorum_messages(while_waiting).last(), Some(&QUORUM_IS_BACK), "{ended:?}");
 }
 
