@@ -7,7 +7,7 @@ use std::{assert_matches, time::Duration};
 
 use futures_util::future::join_all;
 use rand::{RngExt as _, SeedableRng as _, rngs::ChaCha8Rng};
-use redlock_core::Error;
+use redlock_core::{Error, Redlock, Runtime as _};
 use redlock_tests::{
     harness::{Harness, attempts, ms, s},
     stress::simulation::{Outage, Regions},
@@ -88,4 +88,30 @@ fn try_lock_fails_quickly_when_one_node_is_down_and_another_has_the_key() {
         let (result, took) = harness.timed(redlock.try_lock("x", s(600))).await;
         assert!(matches!(result, Err(Error::Contended(_))) && took < s(4), "{result:?} after {took:?}");
     });
+}
+
+/// Each of two lock managers is nearer to a different one of the two live servers.
+#[test]
+fn semaphore_makes_progress_while_a_server_is_down() {
+    for seed in 0..40 {
+        Harness::seeded(seed, 3).test(async |harness| {
+            harness.nodes[0].shut_down();
+            let semaphores = [[1, 1, 2], [1, 2, 1]].map(|distances| {
+                let links = harness.nodes.iter().zip(distances).map(|(node, distance)| {
+                    let link = node.connect();
+                    link.delay_requests(ms(distance));
+                    link.delay_replies(ms(distance));
+                    link
+                });
+                let builder = Redlock::builder(harness.runtime.clone()).entropy(harness.sim.entropy());
+                builder.nodes(links).build().unwrap().semaphore("a", 2)
+            });
+            let calls = semaphores.iter().cycle().take(16).map(|semaphore| {
+                let runtime = harness.runtime.clone();
+                semaphore.lock(s(30)).retry_forever().using(move |_| runtime.sleep(ms(300))).into_future()
+            });
+            let results = harness.cancel_after(s(5), join_all(calls)).await;
+            assert!(results.is_some_and(|results| results.iter().all(Result::is_ok)), "seed {seed}");
+        });
+    }
 }
