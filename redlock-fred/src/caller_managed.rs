@@ -144,7 +144,8 @@ fn unverified() -> BackendError {
 static NEXT_TAG: AtomicU64 = AtomicU64::new(0);
 /// The Lua code that is put around a script. It takes the tag from the last argument, so the server caches
 /// one text for each script.
-const BEFORE_SCRIPT: &str = "local tag = table.remove(ARGV)\nlocal reply = (function()\n";
+// This code adds no line, because a server's error identifies a command of the script by its line number.
+const BEFORE_SCRIPT: &str = "local tag = table.remove(ARGV) local reply = (function() ";
 const AFTER_SCRIPT: &str = "
 end)()
 if type(reply) == 'table' and reply.err then return reply end

@@ -61,7 +61,7 @@ impl<C: ClientConnection> Call<'_, C> {
             let Some((number, mut connection, facts)) = self.ready_connection(&mut command) else {
                 return box_cold(self.run(&mut command, checked_reply)).await;
             };
-            let in_flight = self.link.in_flight(&self.deadline);
+            let in_flight = self.link.in_flight(&command, &self.deadline);
             let reply = connection.send(C::pack(&command), self.deadline.timeout).await;
             let reply = in_flight.receive(number, reply);
             match self.check_reply(&command, (number, reply), checked_reply) {
@@ -106,7 +106,11 @@ impl<C: ClientConnection> Call<'_, C> {
                 connection.send(C::pack(&Command::nothing(keys)), self.deadline.timeout).now_or_never()
             && error.is_disconnected()
         {
-            return self.link.in_flight(&self.deadline).receive(number, Err(error.unsent())).map(drop);
+            return self
+                .link
+                .in_flight(&Command::nothing(keys), &self.deadline)
+                .receive(number, Err(error.unsent()))
+                .map(drop);
         }
         Ok(())
     }

@@ -43,7 +43,7 @@ use crate::{
 pub struct Command<'a> {
     name: &'static str,
     /// The script to run, or `None` for a native command such as `SET`.
-    script: Option<&'static Script>,
+    pub(crate) script: Option<&'static Script>,
     /// The lock keys, one for each resource.
     keys: &'a Resources,
     /// The kinds of extra key that the script needs, such as fencing counters. For each kind in turn, the

@@ -8,6 +8,8 @@
 
 use redlock_core::{BackendError, BackendErrorKind, node::in_one_line};
 
+use crate::client::LeadsTo;
+
 /// An error reply from a server, classified so that a backend knows how to react.
 ///
 /// [`classify`] and [`classify_setup`] return this type. Convert it into a [`BackendError`] with `into()`.
@@ -64,13 +66,16 @@ fn of_single_server(error: BackendError) -> BackendError {
     BackendError::new(BackendErrorKind::Rejected, message)
 }
 
-/// Converts an error reply into the error of a request. Set `is_single_server` if the connection cannot
-/// follow a Cluster's redirections.
+/// Converts an error reply into the error of a request that was sent over a connection of this kind.
 ///
 /// A former primary refuses the command, so resending it is safe. The error makes the link or the Cluster
 /// client look for the new primary, and is marked so that the lock manager resends the request.
-pub(crate) fn of_request(error: ServerError, is_single_server: bool) -> BackendError {
-    let code = error.message.split(' ').next().unwrap_or_default();
+pub(crate) fn of_request(mut error: ServerError, leads_to: LeadsTo, is_caller_managed: bool) -> BackendError {
+    if error.message.starts_with("READONLY") && is_caller_managed && leads_to != LeadsTo::Cluster {
+        error.message = format!("{} ({DEMOTED_HINT})", error.message);
+    }
+    let (code, is_single_server) =
+        (error.message.split(' ').next().unwrap_or_default(), leads_to == LeadsTo::Server);
     if WRONG_SERVER.contains(&code) || code == "MOVED" && !is_single_server {
         BackendError::from(error).unsent().rerouted()
     } else if code == "OOM" {
@@ -80,6 +85,33 @@ pub(crate) fn of_request(error: ServerError, is_single_server: bool) -> BackendE
     } else {
         error.into()
     }
+}
+
+/// Classifies the error reply to a command that ran `script`, if it ran one.
+///
+/// A server that forbids or lacks one of the script's commands often reports only the number of the line. The
+/// message then names the commands in that line.
+pub(crate) fn classify_in(script: Option<&str>, reply: &str) -> ServerError {
+    let mut error = classify(reply);
+    let lowercase = reply.to_ascii_lowercase();
+    if UNNAMED_COMMAND_TEXTS.iter().any(|words| lowercase.contains(words))
+        && let Some((_, location)) = reply.split_once("@user_script:")
+        && let Some(Ok(number)) = location.split([':', '.']).next().map(str::parse::<usize>)
+        && let Some(line) = script.and_then(|script| script.lines().nth(number.wrapping_sub(1)))
+    {
+        let mut names: Vec<_> =
+            line.split("redis.call('").skip(1).filter_map(|call| call.split('\'').next()).collect();
+        names.dedup();
+        if !names.is_empty() {
+            error.message += &format!(" (the lock needs '{}')", names.join("' and '"));
+        }
+    }
+    error
+}
+
+/// Returns `true` if the server has refused a command only because a script called it.
+pub(crate) fn is_forbidden_in_scripts(reply: &str) -> bool {
+    reply.contains(FORBIDDEN_IN_SCRIPTS)
 }
 
 /// Classifies a server's error reply, so that a backend knows whether to retry and whether to reconnect.
@@ -233,11 +265,11 @@ fn strip_script_prefix(line: &str) -> &str {
     in_script.map_or(line, |(_, text)| text.trim_start_matches(is_line_number_char))
 }
 
-/// Removes the suffix that Redis 7 and later add to an error inside a script (the script's hash and a line
-/// number). Returns other errors unchanged.
+/// Removes the suffix that Redis 7 and later add to an error inside a script (a line number, and except on
+/// Valkey 9.1 the script's hash). Returns other errors unchanged.
 fn strip_script_suffix(line: &str) -> &str {
     match line.rsplit_once(" script: ") {
-        Some((message, location)) if location.contains(", on @user_script:") => message,
+        Some((message, location)) if location.contains("on @user_script:") => message,
         _ => line,
     }
 }
@@ -246,6 +278,9 @@ fn strip_script_suffix(line: &str) -> &str {
 const MAX_MESSAGE_CHARS: usize = 256;
 /// The advice that is added to an `OOM` error.
 const FULL_HINT: &str = "the server is full; delete data or raise maxmemory, but do not turn on eviction";
+/// The advice that is added to a `READONLY` error on a caller-managed connection.
+const DEMOTED_HINT: &str = "after a failover, your connection can stay on the old primary, so it may have to be \
+     replaced; a node from `from_client` reconnects by itself";
 /// The advice that is added to a `CROSSSLOT` error.
 const HASH_TAG_HINT: &str =
     "give all names in a lock the same hash tag, as in {deploy}:shop and {deploy}:database";
@@ -297,6 +332,11 @@ pub(crate) fn is_wrong_type(error: &BackendError) -> bool {
 
 /// `DELEX` sends this error instead of `WRONGTYPE` if the key is not a string.
 const DELEX_WRONG_TYPE: &str = "key should be of string type";
+/// Part of the error for a command that the server allows only outside scripts.
+const FORBIDDEN_IN_SCRIPTS: &str = "command is not allowed from script";
+/// Lowercase fragments of the errors with which a server refuses a script's command without naming it.
+const UNNAMED_COMMAND_TEXTS: [&str; 3] =
+    ["command called from", "can't run this command", FORBIDDEN_IN_SCRIPTS];
 /// The start of a `FENCE` error on Garnet, which puts `ERR` in front of the errors that a script returns.
 const GARNET_FENCE: &str = "ERR FENCE ";
 /// The codes of errors that persist until the configuration or the request changes.
@@ -307,8 +347,10 @@ const GARNET_FENCE: &str = "ERR FENCE ";
 const PERMANENT: [&str; 6] = ["WRONGPASS", "NOPERM", "CROSSSLOT", "WRONGTYPE", "NOPROTO", "FENCE"];
 /// Lowercase fragments of the `ERR` messages that persist until the configuration or the request changes.
 /// These errors have no code of their own.
-const PERMANENT_TEXTS: [&str; 17] = [
+const PERMANENT_TEXTS: [&str; 19] = [
     "unknown command",
+    "unknown redis command",
+    FORBIDDEN_IN_SCRIPTS,
     "syntax error",
     "wrong number of arguments",
     "invalid db index",
@@ -371,6 +413,30 @@ mod tests {
             assert_eq!(classification(&format!("ERR {text}")), (Rejected, Connection::Keep), "{text}");
             let caught = format!("@user_script: 3: {text}");
             assert_eq!(classification(&caught), (Rejected, Connection::Keep), "{caught}");
+        }
+    }
+
+    #[test]
+    fn command_that_a_script_cannot_call_is_rejected_and_named() {
+        let script = Some("redis.call('GET', key)\nif redis.call('PTTL', key) then redis.call('TIME') end");
+        for reply in [
+            "ERR Unknown Redis command called from script script: 814f, on @user_script:2.",
+            "ERR Unknown command called from script script: on @user_script:2.",
+            "ERR This Valkey command is not allowed from script script: on @user_script:2.",
+            "ERR The user executing the script can't run this command or subcommand script: 814f, on @user_script:2.",
+            "ERR Error running script (call to f_814f): @user_script:2: @user_script: 2: Unknown Redis command \
+             called from Lua script",
+        ] {
+            let ServerError { kind, message, .. } = classify_in(script, reply);
+            assert!(kind == Rejected && !message.contains("user_script"), "{message}");
+            assert!(message.ends_with(" (the lock needs 'PTTL' and 'TIME')"), "{message}");
+        }
+        for reply in [
+            "ERR Unknown command called from script script: on @user_script:0.",
+            "ERR Unknown command called from script",
+            "WRONGTYPE Operation against a key script: on @user_script:1.",
+        ] {
+            assert_eq!(classify_in(script, reply), classify(reply));
         }
     }
 

@@ -14,7 +14,11 @@ use redlock_core::{
     node::{Answer, Note, ServerClock, ServerInfo, ServerRole, StartedFrom, Uptime},
 };
 
-use crate::{denial::is_permission_error, error::classify, scripts::INFO_REFUSED_PREFIX};
+use crate::{
+    denial::is_permission_error,
+    error::{classify, is_forbidden_in_scripts},
+    scripts::INFO_REFUSED_PREFIX,
+};
 
 /// The details that a server reported about itself, such as its identity, role and uptime.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,10 +59,9 @@ impl Refusal {
     pub(crate) fn of(reply: &str) -> Option<Self> {
         // Dragonfly keeps the dash that begins an error reply.
         let reason = reply.lines().next()?.strip_prefix(INFO_REFUSED_PREFIX)?.trim_prefix('-');
-        let is_unknown = reason.to_ascii_lowercase().contains("unknown redis command");
         Some(if is_permission_error(reason) {
             Self::Permission
-        } else if is_unknown || classify(reason).kind == BackendErrorKind::Rejected {
+        } else if classify(reason).kind == BackendErrorKind::Rejected && !is_forbidden_in_scripts(reason) {
             Self::UnknownCommand
         } else {
             Self::InScripts

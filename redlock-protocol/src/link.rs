@@ -26,10 +26,11 @@ use crate::{
     client::{ClientConnection, Connect, LeadsTo},
     command::Command,
     dialect::Dialect,
-    error::{Connection, classify, of_request},
+    error::{Connection, classify_in, of_request},
     known_server::{KnownServer, now},
     reply::Value,
     reports::{FirstReply, Reports},
+    scripts::Script,
     watcher::Watcher,
 };
 
@@ -305,7 +306,7 @@ impl<C: ClientConnection> Link<C> {
             Ok(route) => route,
             Err(error) => return (NO_CONNECTION, Err(error)),
         };
-        let in_flight = self.in_flight(deadline);
+        let in_flight = self.in_flight(command, deadline);
         let (number, reply) = match route {
             Route::Open { number, mut connection, packed } => {
                 (number, connection.send(packed, deadline.timeout).await)
@@ -342,8 +343,12 @@ impl<C: ClientConnection> Link<C> {
     }
 
     /// Returns the guard for a command that is about to be sent. Pass the command's reply to the guard.
-    pub(crate) fn in_flight<'a>(&'a self, deadline: &'a Deadline) -> CancellationGuard<'a, C> {
-        CancellationGuard { link: self, deadline }
+    pub(crate) fn in_flight<'a>(
+        &'a self,
+        command: &Command<'_>,
+        deadline: &'a Deadline,
+    ) -> CancellationGuard<'a, C> {
+        CancellationGuard { link: self, deadline, script: command.script }
     }
 
     /// Returns the open connection for a command. If there is none, queues the command and starts connecting.
@@ -401,8 +406,16 @@ impl<C: ClientConnection> Link<C> {
     /// If the connection is broken or leads to the wrong server, and has not been replaced yet, the link
     /// closes it. Commands in flight hold their own clones of the connection, so they can still receive their
     /// replies.
-    fn receive(&self, number: u64, reply: Result<Value, BackendError>) -> Result<Value, BackendError> {
-        let server_error = if let Ok(Value::Error(text)) = &reply { Some(classify(text)) } else { None };
+    fn receive(
+        &self,
+        number: u64,
+        script: Option<&Script>,
+        reply: Result<Value, BackendError>,
+    ) -> Result<Value, BackendError> {
+        let server_error = match &reply {
+            Ok(Value::Error(text)) => Some(classify_in(script.map(|script| script.text), text)),
+            _ => None,
+        };
         // Other errors, such as a timeout, do not show whether the client is connected.
         if let Some(connecting_on) = &self.connecting_on
             && reply.as_ref().err().is_none_or(BackendError::is_disconnected)
@@ -446,7 +459,7 @@ impl<C: ClientConnection> Link<C> {
         }
         drop(state);
         match server_error {
-            Some(server_error) => Err(of_request(server_error, self.leads_to == LeadsTo::Server)),
+            Some(server_error) => Err(of_request(server_error, self.leads_to, self.is_caller_managed())),
             None => reply,
         }
     }
@@ -463,6 +476,8 @@ impl<C: ClientConnection> Link<C> {
 pub(crate) struct CancellationGuard<'a, C: ClientConnection> {
     link: &'a Link<C>,
     deadline: &'a Deadline,
+    /// The command's script, which explains some error replies.
+    script: Option<&'static Script>,
 }
 
 impl<C: ClientConnection> CancellationGuard<'_, C> {
@@ -473,9 +488,9 @@ impl<C: ClientConnection> CancellationGuard<'_, C> {
         number: u64,
         reply: Result<Value, BackendError>,
     ) -> Result<Value, BackendError> {
-        let link = self.link;
+        let (link, script) = (self.link, self.script);
         mem::forget(self);
-        link.receive(number, reply)
+        link.receive(number, script, reply)
     }
 }
 

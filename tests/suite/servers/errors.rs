@@ -5,7 +5,7 @@
 
 use std::{assert_matches, error::Error as _, fs, thread, time::Duration};
 
-use redlock_core::{BackendErrorKind, Error, NodeOutcome, Redlock, UnlockOutcome};
+use redlock_core::{BackendErrorKind, Error, NodeOutcome, Redlock, TokioRuntime, UnlockOutcome};
 use redlock_tests::{
     harness::adapter::Adapter::{self, Fred, RedisRs},
     harness::server::{ReservedPort, Server, eventually, everywhere},
@@ -96,6 +96,46 @@ async fn missing_permissions_are_rejected_without_retry(#[values(RedisRs, Fred)]
 /// Both a Sentinel and a server without `EVAL` reply "unknown command", but only the Sentinel's error may say
 /// that the server is a Sentinel. The test tries a single resource, several resources and a fenced lock,
 /// because each sends a different request.
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_that_a_script_cannot_call_is_rejected_and_named(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+    #[values("rename-command TIME \"\"", "user default on >pw ~* +@all -time")] restriction: &str,
+) {
+    let config =
+        format!("{}{restriction}\n", if restriction.starts_with("user") { "" } else { "requirepass pw\n" });
+    let server = Server::start_with_config(&config, "default", "pw");
+    let url = url(&server, "default:pw");
+    for node in [adapter.open(&url), adapter.over_callers_connection(&url).await] {
+        let builder = Redlock::builder(TokioRuntime::current()).node(node).node_timeout(SOON);
+        let redlock = builder.trust_restarted_servers().build().unwrap();
+        let error = redlock.lock("a", TTL).fenced().await.unwrap_err();
+        assert_matches!(error, Error::Rejected(_));
+        assert!(mentions(&error, "'time'") && !mentions(&error, "user_script"), "{error}");
+        redlock.idle().await;
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readonly_error_advises_replacing_only_a_callers_connection(
+    #[values(RedisRs, Fred)] adapter: Adapter,
+) {
+    let (server, nowhere) = (Server::start(), ReservedPort::new());
+    let nodes = [adapter.open(&server.url()), adapter.over_callers_connection(&server.url()).await];
+    server.command::<()>(&["REPLICAOF", "127.0.0.1", &nowhere.number().to_string()]);
+    for (node, is_advised) in nodes.into_iter().zip([false, true]) {
+        let redlock =
+            Redlock::builder(TokioRuntime::current()).node(node).node_timeout(SOON).build().unwrap();
+        let error = redlock.try_lock("a", TTL).await.unwrap_err();
+        assert!(mentions(&error, "READONLY"), "{error}");
+        assert_eq!(
+            mentions(&error, "may have to be replaced") && mentions(&error, "from_client"),
+            is_advised
+        );
+    }
+}
+
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sentinel_is_distinguished_from_a_server_without_scripts(#[values(RedisRs, Fred)] adapter: Adapter) {
