@@ -33,8 +33,6 @@ pub(crate) struct Options {
     pub(crate) invalid_names: Option<Box<InvalidRequest>>,
     /// Whether the call wants a shared (read) lock instead of an exclusive lock.
     pub(crate) shared: bool,
-    /// Whether the lock is certain to be kept alive, as it is by `using`.
-    pub(crate) is_kept_alive: bool,
 }
 
 impl Options {
@@ -75,7 +73,6 @@ pub(crate) struct AcquireParams {
     /// Whether the call acquires any one of its names instead of all of them.
     pub(crate) any: bool,
     pub(crate) shared: bool,
-    is_kept_alive: bool,
     pub(crate) note: Option<Note>,
     pub(crate) retry: RetryPolicy,
 }
@@ -103,7 +100,6 @@ impl AcquireParams {
             fenced: options.fenced && !options.shared,
             any: options.any,
             shared: options.shared,
-            is_kept_alive: options.is_kept_alive,
             note: options.note.clone(),
             retry: options.retry.resolve(&nodes.settings().retry),
         })
@@ -123,6 +119,6 @@ impl AcquireParams {
 
     /// Describes the lock for the restart guard.
     pub(crate) fn new_lock(&self) -> NewLock {
-        NewLock { ttl: self.ttl.get(), key_ttl: self.key_ttl.get(), is_kept_alive: self.is_kept_alive }
+        NewLock { ttl: self.ttl.get(), key_ttl: self.key_ttl.get() }
     }
 }

@@ -117,6 +117,10 @@ impl ClientConnection for CallerManaged {
         Connection::runtime()
     }
 
+    fn is_from_sentinel(&self) -> bool {
+        self.client.uses_sentinels()
+    }
+
     fn local_address(&self) -> Option<LocalAddress> {
         local_address(&self.client)
     }

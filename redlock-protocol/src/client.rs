@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use redlock_core::{BackendError, BoxFuture, Runtime, node::LocalAddress};
+use redlock_core::{
+    BackendError, BoxFuture, Runtime,
+    node::{LocalAddress, ServerInfo},
+};
 
 use crate::{command::Command, reply::Value};
 
@@ -57,6 +60,14 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
         None
     }
 
+    /// Returns `true` if a Sentinel has named the connection's server as the primary.
+    ///
+    /// The restart guard does not take such a server for a new server because of its append-only file. The
+    /// default implementation returns `false`.
+    fn is_from_sentinel(&self) -> bool {
+        false
+    }
+
     /// Returns `true` if the client library does not reveal the server's address, so that the server may be
     /// local although [`local_address`](Self::local_address) returns `None`.
     #[doc(hidden)] // It only adds a hint to an error.
@@ -87,6 +98,33 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
     /// can. The default implementation does nothing. The method is not called for connections that the node
     /// opened itself, because the node replaces those.
     fn distrust(&self) {}
+}
+
+/// The facts about a server that come from the way in which the client reaches it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Access {
+    local_address: Option<LocalAddress>,
+    is_from_sentinel: bool,
+    is_cluster: bool,
+    pub(crate) hides_address: bool,
+}
+
+impl Access {
+    pub(crate) fn of(connection: &impl ClientConnection, leads_to: LeadsTo) -> Self {
+        Self {
+            local_address: connection.local_address(),
+            is_from_sentinel: connection.is_from_sentinel(),
+            is_cluster: leads_to == LeadsTo::Cluster,
+            hides_address: connection.hides_address(),
+        }
+    }
+
+    /// Adds these facts to the details that the server has reported.
+    pub(crate) fn add_to(self, info: &mut ServerInfo) {
+        info.local_address = self.local_address;
+        info.may_fail_over |= self.is_from_sentinel;
+        info.is_in_cluster |= self.is_cluster;
+    }
 }
 
 /// A function that opens and authenticates a connection for a [`Node`](crate::Node).

@@ -98,19 +98,21 @@ impl Report {
         });
         info.eviction_policy = printable("maxmemory_policy");
         info.max_memory = field("maxmemory").and_then(|bytes| bytes.parse().ok());
-        info.is_persistent = field("aof_enabled").map(|enabled| enabled != "0");
+        // Redis 8.10's `BACKUP` turns on a temporary file, which the server does not load when it starts.
+        let is_backup = field("backup_in_progress") == Some("1") && field("aof_base_size").is_none();
+        info.is_persistent = field("aof_enabled").map(|enabled| enabled != "0" && !is_backup);
         info.may_have_late_file = has_rewritten_file(field);
         info.started_from = parse_started_from(field);
         info.clock = clock.map(|micros| ServerClock::new(Duration::from_micros(micros), asked, answered));
-        // Depending on the server, the field is named `redis_mode` or `server_mode`, so match only the
-        // suffix.
-        let is_sentinel = text.lines().any(|line| line.trim_end().ends_with("_mode:sentinel"));
+        let mode = field("redis_mode").or_else(|| field("server_mode"));
+        info.is_in_cluster = mode == Some("cluster");
+        info.may_fail_over = field("connected_slaves").is_some_and(|replicas| replicas != "0");
         let report = Self {
             info: Arc::new(info),
             uptime: uptime_from(field("uptime_in_seconds")),
             answered,
             refusal: None,
-            is_sentinel,
+            is_sentinel: mode == Some("sentinel"),
             has_set: field("set").is_some(),
             takes_hashes: field("evalsha").is_some(),
             denies_notes: field("no_notes").is_some(),
@@ -315,6 +317,23 @@ mod tests {
             parse(&reply).info.may_have_late_file
         };
         assert_eq!([[0, 0, -1], [1, 0, -1], [0, 1, -1], [0, 0, 0]].map(is_late), [false, true, true, true]);
+    }
+
+    #[test]
+    fn temporary_file_of_a_backup_is_not_an_append_only_file() {
+        let replies =
+            ["backup_in_progress:1", "backup_in_progress:1\naof_base_size:89", "backup_in_progress:0"];
+        let is_persistent = |reply| parse(&format!("aof_enabled:1\n{reply}")).info.is_persistent;
+        assert_eq!(replies.map(is_persistent), [false, true, true].map(Some));
+    }
+
+    #[test]
+    fn cluster_mode_and_replicas_are_recognized() {
+        let replies =
+            ["redis_mode:standalone\nconnected_slaves:0", "server_mode:cluster", "connected_slaves:2"];
+        let found =
+            replies.map(|reply| parse(reply).info).map(|info| (info.is_in_cluster, info.may_fail_over));
+        assert_eq!(found, [(false, false), (true, false), (false, true)]);
     }
 
     #[test]

@@ -18,10 +18,11 @@ use std::{
 
 use redlock_core::{
     BackendError,
-    node::{Answer, LocalAddress, Uptime},
+    node::{Answer, Uptime},
 };
 
 use crate::{
+    client::Access,
     denial::{is_denied, sentinel_error},
     info::Report,
 };
@@ -47,19 +48,18 @@ struct Known {
     /// The hashes of the scripts that have run on this connection, and that should therefore be in the
     /// server's script cache.
     scripts: Vec<&'static str>,
-    /// The server's address, if the connection leads to the client's own machine.
-    local_address: Option<LocalAddress>,
+    access: Access,
     /// The connection's number, once it is open.
     number: Option<u64>,
 }
 
 impl KnownServer {
     /// Records that the connection has opened, and returns its number. The numbers are positive, and grow
-    /// across all connections of this process. `address` is the server's address, if it is local.
-    pub(crate) fn record_opening(&self, address: Option<LocalAddress>) -> u64 {
+    /// across all connections of this process.
+    pub(crate) fn record_opening(&self, access: Access) -> u64 {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
         let (number, mut known) = (NEXT_NUMBER.fetch_add(1, Ordering::Relaxed), self.known());
-        (known.local_address, known.number) = (address, Some(number));
+        (known.access, known.number) = (access, Some(number));
         number
     }
 
@@ -100,7 +100,8 @@ impl KnownServer {
     pub(crate) fn record(&self, sent: Instant, mut report: Report) {
         let known = &mut *self.known();
         let info = report.info_mut();
-        (info.local_address, info.connection) = (known.local_address, known.number);
+        known.access.add_to(info);
+        info.connection = known.number;
         // A sharding proxy routes each probe by its keys, and another shard must not look like a failover.
         if let Some(id) = known.report.as_ref().and_then(|old| old.info.id.clone()) {
             info.id = Some(id);

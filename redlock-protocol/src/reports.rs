@@ -1,9 +1,11 @@
 //! Caches the reports of the servers behind a Cluster or a caller-managed connection, by each server's ID.
 //!
 //! A server's full report is expensive to compute. A request can carry a [`Question`], which makes its script
-//! append the report unless the cached report is fresh. Only a few requests carry a question at a time, so
-//! that a burst stays cheap. The other requests use the cached report, even if it is no longer fresh. If
-//! there is none, they share one separate probe. `stamps.rs` sends the questions and the probes.
+//! append the report unless the cached report is fresh. That script is twice as long, so a request carries it
+//! only if no server has been used recently, or if the report of such a server is due. Only a few requests
+//! carry a question at a time, so that a burst stays cheap. The other requests use the cached report, even if
+//! it is no longer fresh. If there is none, they share one separate probe. `stamps.rs` sends the questions
+//! and the probes.
 
 use std::{
     collections::HashMap,
@@ -15,10 +17,13 @@ use futures_util::{
     FutureExt as _,
     future::{BoxFuture, Shared, WeakShared},
 };
-use redlock_core::node::{Answer, LocalAddress, ServerInfo, Unpinned, Uptime};
+use redlock_core::{
+    admission::{UPTIME_ERROR, UptimeReading},
+    node::{Answer, ServerInfo, Unpinned, Uptime},
+};
 
 use crate::{
-    client::LeadsTo,
+    client::Access,
     info::Report,
     known_server::{PROBE_INTERVAL, now},
 };
@@ -35,12 +40,36 @@ pub(crate) struct Reports {
 
 #[derive(Default)]
 struct State {
-    /// Each server's details by its ID, and when the request for them was sent.
-    cached: HashMap<Vec<u8>, (Arc<ServerInfo>, Instant)>,
+    /// The servers that have been used recently, by their IDs.
+    servers: HashMap<Vec<u8>, Server>,
     /// The separate probes, by the ID of the server that they are meant for.
     probes: HashMap<Vec<u8>, WeakShared<BoxFuture<'static, ()>>>,
     /// The number of questions in flight.
     questions: usize,
+}
+
+struct Server {
+    /// The server's details, and when the request for them was sent.
+    report: Option<(Arc<ServerInfo>, Instant)>,
+    /// The server's latest stamp.
+    reading: UptimeReading,
+    /// Whether the server has restarted and kept its ID.
+    has_restarted: bool,
+}
+
+impl Server {
+    fn new(reading: UptimeReading) -> Self {
+        Self { report: None, reading, has_restarted: false }
+    }
+
+    /// Returns the server's details if they are younger than `max_age` at `now`.
+    fn details(&self, max_age: Duration, now: Instant) -> Option<&Arc<ServerInfo>> {
+        self.report.as_ref().filter(|(_, sent)| now < *sent + max_age).map(|(info, _)| info)
+    }
+
+    fn is_recent(&self, now: Instant) -> bool {
+        now < self.reading.sent + MAX_AGE
+    }
 }
 
 /// The permission for one request to ask for its server's report.
@@ -58,12 +87,11 @@ impl Reports {
 
     /// Returns a question for a request that starts at `now`, unless enough questions are in flight or the
     /// request's server is expected to have a fresh report.
-    pub(crate) fn question(&self, leads_to: LeadsTo, now: Instant) -> Option<Question<'_>> {
+    pub(crate) fn question(&self, now: Instant) -> Option<Question<'_>> {
         let mut state = self.state();
-        let fresh = || state.cached.iter().filter(|(_, (_, sent))| now < *sent + PROBE_INTERVAL);
-        // In a Cluster, the request's keys may be on a shard that has never replied.
-        let expects_fresh = || leads_to != LeadsTo::Cluster && fresh().count() == state.cached.len().max(1);
-        if state.questions == MAX_QUESTIONS || expects_fresh() {
+        let recent = || state.servers.iter().filter(|(_, server)| server.is_recent(now));
+        let fresh = || recent().filter(|(_, server)| server.details(PROBE_INTERVAL, now).is_some());
+        if state.questions == MAX_QUESTIONS || fresh().count() == recent().count().max(1) {
             return None;
         }
         let mut list = String::new();
@@ -74,34 +102,41 @@ impl Reports {
         Some(Question { reports: self, fresh: list })
     }
 
+    /// Records a stamp from the server with this ID. If the server has restarted, its report is discarded.
+    pub(crate) fn record_use(&self, id: &[u8], reading: UptimeReading) {
+        let servers = &mut self.state().servers;
+        let Some(server) = servers.get_mut(id) else {
+            servers.retain(|_, server| server.is_recent(reading.sent));
+            return drop(servers.insert(id.to_vec(), Server::new(reading)));
+        };
+        if server.reading.advance(reading, now) {
+            (server.report, server.has_restarted) = (None, true);
+        }
+    }
+
     /// Returns the details of the server with this ID, unless they are missing or too old at `now`.
     pub(crate) fn get(&self, id: &[u8], now: Instant) -> Option<Arc<ServerInfo>> {
-        self.state().cached.get(id).filter(|(_, sent)| now < *sent + MAX_AGE).map(|(info, _)| info.clone())
+        self.state().servers.get(id)?.details(MAX_AGE, now).cloned()
     }
 
     /// Caches the report of the server with this ID, which answered a request that was `sent` at this time.
-    /// `local_address` is set if the connection is known to be local, and `may_be_local` if it hides its
-    /// address.
-    pub(crate) fn record(
-        &self,
-        id: &[u8],
-        report: &[u8],
-        sent: Instant,
-        (local_address, may_be_local): (Option<LocalAddress>, bool),
-    ) {
+    /// The report is ignored unless [`record_use`](Self::record_use) has been called for that server.
+    pub(crate) fn record(&self, id: &[u8], report: &[u8], sent: Instant, access: Access) {
         let now = now();
         let (first_id, first_reply) = self.first_reply.get_or_init(|| (id.to_vec(), now));
         let mut report = Report::parse(report, sent, now);
-        // A Cluster refuses requests for its first 2 s, which covers the error in the uptime of its first
-        // shards.
-        let is_young = |uptime| uptime < sent.saturating_duration_since(*first_reply);
-        let is_replacement = id != first_id && report.facts(now).uptime.at_least().is_some_and(is_young);
-        let info = report.info_mut();
-        (info.id, info.local_address) = (None, local_address);
-        info.unpinned = Some(Unpinned { is_replacement, may_be_local });
-        let cached = &mut self.state().cached;
-        cached.retain(|_, (_, sent)| now < *sent + MAX_AGE);
-        cached.insert(id.to_vec(), (report.info, sent));
+        let (uptime, info) = (report.facts(now).uptime.at_least(), report.info_mut());
+        access.add_to(info);
+        // A new Cluster's last shard can seem to have started after the first reply. A single server gets no
+        // such allowance, because a test can restart it at once.
+        let error = if info.is_in_cluster { UPTIME_ERROR } else { Duration::ZERO };
+        let is_young = |uptime| uptime < sent.saturating_duration_since(*first_reply + error);
+        let servers = &mut self.state().servers;
+        let Some(server) = servers.get_mut(id) else { return };
+        let is_replacement = server.has_restarted || id != first_id && uptime.is_some_and(is_young);
+        (info.id, info.unpinned) =
+            (None, Some(Unpinned { is_replacement, may_be_local: access.hides_address }));
+        server.report = Some((report.info, sent));
     }
 
     /// Returns the running probe for the server with this ID, or else the probe that `start` returns. The
@@ -144,36 +179,60 @@ pub(crate) fn without_report<T>(reply: T) -> Answer<T> {
 const MAX_QUESTIONS: usize = 16;
 /// How many digits of each ID a question lists. The script compares as many.
 const ID_PREFIX_LEN: usize = 8;
-/// The age at which a cached report is no longer used.
+/// The age at which a cached report is no longer used, and a server no longer counts as recently used.
 const MAX_AGE: Duration = Duration::from_mins(1);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn record(reports: &Reports, id: &str, uptime: u64, sent: Instant) -> Arc<ServerInfo> {
-        reports.record(id.as_bytes(), format!("uptime_in_seconds:{uptime}").as_bytes(), sent, (None, false));
-        reports.get(id.as_bytes(), sent).unwrap()
+    fn s(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    fn record_use(reports: &Reports, id: &str, uptime: u64, sent: Instant) {
+        reports.record_use(id.as_bytes(), UptimeReading { uptime: Some(s(uptime)), sent });
+    }
+
+    /// Records a reply with a report, and returns whether its server counts as a replacement.
+    fn record(reports: &Reports, id: &str, uptime: u64, sent: Instant) -> bool {
+        record_in_mode(reports, id, uptime, sent, "standalone")
+    }
+
+    fn record_in_mode(reports: &Reports, id: &str, uptime: u64, sent: Instant, mode: &str) -> bool {
+        record_use(reports, id, uptime, sent);
+        let report = format!("uptime_in_seconds:{uptime}\nredis_mode:{mode}");
+        reports.record(id.as_bytes(), report.as_bytes(), sent, Access::default());
+        reports.get(id.as_bytes(), sent).unwrap().unpinned.unwrap().is_replacement
     }
 
     #[test]
     fn single_server_is_asked_only_when_its_report_is_due() {
         let (reports, start) = (Reports::new(Arc::default()), now());
-        let asks = |at| reports.question(LeadsTo::Unknown, at).is_some();
+        let asks = |at| reports.question(at).is_some();
         assert!(asks(start));
         record(&reports, "a", 100, start);
-        assert_eq!([start + PROBE_INTERVAL / 2, start + PROBE_INTERVAL].map(asks), [false, true]);
-        assert!(
-            reports.get(b"a", start + PROBE_INTERVAL).is_some()
-                && reports.get(b"a", start + MAX_AGE).is_none()
-        );
+        let times = [start + PROBE_INTERVAL / 2, start + PROBE_INTERVAL, start + MAX_AGE];
+        assert_eq!(times.map(asks), [false, true, true]);
+        assert_eq!(times.map(|at| reports.get(b"a", at).is_some()), [true, true, false]);
     }
 
     #[test]
-    fn few_requests_to_a_cluster_ask_at_a_time_and_they_list_the_fresh_shards() {
+    fn shard_that_has_not_been_used_recently_causes_no_question() {
+        let (reports, start) = (Reports::new(Arc::default()), now());
+        record(&reports, "idle", 100, start);
+        record(&reports, "busy", 100, start);
+        record(&reports, "busy", 159, start + s(59));
+        assert_eq!([59, 60].map(|at| reports.question(start + s(at)).is_some()), [true, false]);
+    }
+
+    /// A shard whose separate probe has failed is asked with the next requests.
+    #[test]
+    fn few_requests_ask_for_a_missing_report_at_a_time_and_they_list_the_fresh_shards() {
         let (reports, start) = (Reports::new(Arc::default()), now());
         record(&reports, "0123456789", 100, start);
-        let ask = || reports.question(LeadsTo::Cluster, start);
+        record_use(&reports, "unknown", 100, start);
+        let ask = || reports.question(start);
         let questions: Vec<_> = (0..100).map_while(|_| ask()).collect();
         assert_eq!((questions.len(), &*questions[0].fresh), (MAX_QUESTIONS, "<01234567>"));
         drop(questions);
@@ -181,11 +240,32 @@ mod tests {
     }
 
     #[test]
+    fn shard_whose_uptime_is_2_s_too_short_is_not_a_replacement() {
+        let is_replacement = |(mode, uptime)| {
+            let reports = Reports::new(Arc::new((b"first".to_vec(), now()).into()));
+            let sent = reports.first_reply.get().unwrap().1 + Duration::from_millis(9_900);
+            record_in_mode(&reports, "last", uptime, sent, mode)
+        };
+        assert_eq!(
+            [("cluster", 9), ("cluster", 8), ("standalone", 9)].map(is_replacement),
+            [false, true, true]
+        );
+    }
+
+    #[test]
     fn only_a_server_that_started_after_the_first_reply_is_a_replacement() {
         let (reports, start) = (Reports::new(Arc::default()), now());
-        let later = start + Duration::from_secs(30);
+        let later = start + s(30);
         let found = [("first", 0, start), ("first", 0, later), ("old", 40, later), ("new", 20, later)]
-            .map(|(id, uptime, sent)| record(&reports, id, uptime, sent).unpinned.unwrap().is_replacement);
+            .map(|(id, uptime, sent)| record(&reports, id, uptime, sent));
         assert_eq!(found, [false, false, false, true]);
+    }
+
+    #[test]
+    fn server_that_restarts_with_the_same_id_loses_its_report_and_is_a_replacement() {
+        let (reports, start) = (Reports::new(Arc::default()), now() - s(1));
+        record(&reports, "a", 100, start);
+        record_use(&reports, "a", 0, start + s(1));
+        assert!(reports.get(b"a", start + s(1)).is_none() && record(&reports, "a", 0, start + s(1)));
     }
 }

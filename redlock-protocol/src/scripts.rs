@@ -745,11 +745,12 @@ local function add(section, fields)
     report = report .. (string.match(info, '\\n' .. field .. ':[^\\r\\n]*') or '')
   end
 end
-local refusal = add('server', {'run_id', 'uptime_in_seconds', 'redis_version', 'valkey_version', 'server_time_usec'})
+local refusal = add('server', {'run_id', 'uptime_in_seconds', 'redis_version', 'valkey_version', 'server_time_usec',
+  'redis_mode', 'server_mode'})
 refusal = add('memory', {'maxmemory', 'maxmemory_policy'}) or refusal
-add('replication', {'role', 'master_replid2'})
+add('replication', {'role', 'master_replid2', 'connected_slaves'})
 add('persistence', {'aof_enabled', 'aof_base_size', 'aof_last_rewrite_time_sec', 'aof_rewrite_in_progress',
-  'aof_rewrite_scheduled', 'rdb_last_load_keys_loaded', 'rdb_last_load_keys_expired'})
+  'aof_rewrite_scheduled', 'rdb_last_load_keys_loaded', 'rdb_last_load_keys_expired', 'backup_in_progress'})
 add('stats', {'total_net_repl_input_bytes'})
 if refusal then report = 'refused:' .. refusal .. report end
 "

@@ -2,8 +2,8 @@
 //!
 //! Such a connection can lead to any server at any time. The script that requests a new lock therefore also
 //! returns a *stamp*, which is its server's ID and uptime. The other facts come from the server's full
-//! report, which `reports.rs` caches, and which the same script appends when it is due. A call thus needs
-//! neither a second round trip nor a background task.
+//! report, which `reports.rs` caches, and which the same script appends when it is due. A call thus needs no
+//! background task, and a second round trip only for a server that it has not used recently.
 //!
 //! The lock manager gets no ID, because another shard must not look like a failover.
 
@@ -15,12 +15,13 @@ use std::{
 use futures_util::FutureExt as _;
 use redlock_core::{
     BackendError, Resources,
+    admission::UptimeReading,
     node::{Answer, Unpinned, Uptime},
 };
 
 use crate::{
     call::Call,
-    client::ClientConnection,
+    client::{Access, ClientConnection},
     command::Command,
     info::{Refusal, Report, uptime_from},
     known_server::{now, probe_timeout},
@@ -50,7 +51,7 @@ impl<C: ClientConnection> Call<'_, C> {
         parse: impl FnOnce(&Command<'_>, Value) -> Option<T> + Send,
     ) -> Result<Answer<T>, BackendError> {
         let (reports, sent) = (&self.link.reports, self.deadline.start);
-        let question = reports.question(self.link.leads_to, sent);
+        let question = reports.question(sent);
         let Some(mut stamped) = command.stamped(question.as_ref().map(|question| &*question.fresh)) else {
             // Without scripts, nothing can tell which server has replied.
             let reply = self.request(&mut { *command }, parse).await.1?;
@@ -63,6 +64,7 @@ impl<C: ClientConnection> Call<'_, C> {
         let (reply, stamp) = self.request(&mut stamped, parse).await.1?;
         let (id, uptime) = match stamp {
             Stamp::Server { id, uptime, report } => {
+                reports.record_use(&id, UptimeReading { uptime: uptime.at_least(), sent });
                 report.inspect(|report| record(&self.link, &id, report, sent));
                 (id, uptime)
             }
@@ -113,9 +115,8 @@ fn refused(refusal: Refusal) -> Answer<()> {
 /// Caches the report of the server with this ID, which answered a request that was `sent` at this time.
 fn record<C: ClientConnection>(link: &Link<C>, id: &[u8], report: &[u8], sent: Instant) {
     let connection = link.open_connection(sent, |_| Some(()));
-    let location =
-        connection.map(|(_, connection, ())| (connection.local_address(), connection.hides_address()));
-    link.reports.record(id, report, sent, location.unwrap_or_default());
+    let access = connection.map(|(_, connection, ())| Access::of(&connection, link.leads_to));
+    link.reports.record(id, report, sent, access.unwrap_or_default());
 }
 
 /// Asks the server that stores `keys` for its report.

@@ -24,7 +24,7 @@ use crate::{
 #[derive(Clone)]
 pub(crate) enum Connection<C> {
     /// A connection to a single server, opened by this crate or by the caller.
-    Server(MultiplexedConnection, Location),
+    Server { connection: MultiplexedConnection, location: Location, is_from_sentinel: bool },
     /// A connection to a Cluster, behind a queue that keeps the commands in order.
     #[cfg(feature = "cluster")]
     Cluster(OrderedConnection, Location),
@@ -65,7 +65,7 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
         let reply = match self {
             // Pin the future in place and pass a reference, because the future is large and expensive to
             // move.
-            Self::Server(connection, _) => {
+            Self::Server { connection, .. } => {
                 unconstrained(pin!(connection.send_packed_command(&packed.command))).await
             }
             #[cfg(feature = "cluster")]
@@ -93,27 +93,36 @@ impl<C: ConnectionLike + Clone + Send + Sync + 'static> ClientConnection for Con
         if let Location::Local(address) = self.location() { Some(address) } else { None }
     }
 
+    fn is_from_sentinel(&self) -> bool {
+        matches!(self, Self::Server { is_from_sentinel: true, .. })
+    }
+
     fn hides_address(&self) -> bool {
         self.location() == Location::Hidden
     }
 
     fn hides_closing(&self) -> bool {
-        matches!(self, Self::Server(..) | Self::CallerManaged(_))
+        matches!(self, Self::Server { .. } | Self::CallerManaged(_))
     }
 
     fn is_closed(&self) -> bool {
         match self {
             #[cfg(feature = "cluster")]
             Self::Cluster(connection, _) => connection.is_closed(),
-            Self::Server(..) | Self::CallerManaged(_) => false,
+            Self::Server { .. } | Self::CallerManaged(_) => false,
         }
     }
 }
 
 impl<C> Connection<C> {
+    /// Wraps a connection to a single server that no Sentinel has named.
+    pub(crate) fn direct(connection: MultiplexedConnection, location: Location) -> Self {
+        Self::Server { connection, location, is_from_sentinel: false }
+    }
+
     fn location(&self) -> Location {
         match self {
-            Self::Server(_, location) => *location,
+            Self::Server { location, .. } => *location,
             #[cfg(feature = "cluster")]
             Self::Cluster(_, location) => *location,
             Self::CallerManaged(_) => Location::Hidden,

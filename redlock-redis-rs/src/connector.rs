@@ -227,7 +227,7 @@ impl Connector {
     pub(crate) async fn connect(&self) -> Result<Connection<LazyConnection>, BackendError> {
         self.prepare_tls();
         let connected = match self {
-            Self::Server(client) => connect_to_server(client).await,
+            Self::Server(client) => self.connect_to_server(client).await,
             Self::ClientFactory(client) => {
                 return Box::pin(Self::Server(client().map_err(classify)?).connect()).await;
             }
@@ -242,12 +242,21 @@ impl Connector {
                 let client = clients();
                 let mut client = client.lock().await;
                 match client.async_get_client().await {
-                    Ok(client) => connect_to_server(&client).await,
+                    Ok(client) => self.connect_to_server(&client).await,
                     Err(error) => Err(error),
                 }
             }
         };
         connected.map_err(|error| self.classify_connect_error(error))
+    }
+
+    /// Opens a connection for lock requests to the single server that `client` describes.
+    async fn connect_to_server(&self, client: &Client) -> RedisResult<Connection<LazyConnection>> {
+        Ok(Connection::Server {
+            connection: login::connect(client, &config()).await?,
+            location: Location::of(client.get_connection_info().addr()),
+            is_from_sentinel: !matches!(self, Self::Server(_)),
+        })
     }
 
     /// Opens a RESP3 connection for release notifications, which forwards the server's push messages to
@@ -275,12 +284,6 @@ impl Connector {
             }
         }
     }
-}
-
-/// Opens a connection for lock requests to the single server that `client` describes.
-async fn connect_to_server(client: &Client) -> RedisResult<Connection<LazyConnection>> {
-    let location = Location::of(client.get_connection_info().addr());
-    Ok(Connection::Server(login::connect(client, &config()).await?, location))
 }
 
 /// Connects to a Cluster, first with a short timeout and then, if that times out, with a long timeout.

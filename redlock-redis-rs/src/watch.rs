@@ -25,7 +25,7 @@ pub(crate) fn tracking(connector: Arc<Connector>) -> Tracking<Connection<LazyCon
                 Ok::<_, ()>(())
             };
             match connector.connect_to_watch(on_push).await {
-                Ok(connection) => Ok(Connection::Server(connection, Location::Remote)),
+                Ok(connection) => Ok(Connection::direct(connection, Location::Remote)),
                 Err(error) if error.is_connection_dropped() && !error.is_connection_refusal() => {
                     Err(classify(error).disconnected())
                 }

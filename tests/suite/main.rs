@@ -190,6 +190,7 @@ mod in_memory {
     mod releasing;
     mod replaced_manager;
     pub(crate) mod restart_guard;
+    mod reused_id;
     mod rolling_restart;
     mod scale;
     mod sharing;

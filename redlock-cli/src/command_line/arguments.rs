@@ -222,7 +222,7 @@ pub(crate) struct Run {
     /// Make every server wait for TIME after it starts. TIME is the longest TTL that any client uses.
     ///
     /// A server that restarts may have forgotten locks. By default, it waits for one TTL, and for at most
-    /// a minute. With this option, a server can only renew its votes for held locks until it has
+    /// an hour. With this option, a server can only renew its votes for held locks until it has
     /// been running for TIME. If a majority of the servers start or restart together, no run can acquire a
     /// lock until TIME has passed. TIME also limits --ttl and --at-least.
     #[arg(long, value_name = "TIME", value_parser = ttl)]

@@ -49,7 +49,7 @@ pub(crate) fn monitored(
     let monitor = Arc::new(NodeMonitor {
         output: output.clone(),
         admission,
-        lock: NewLock { ttl, key_ttl: ttl.max(arguments.at_least.unwrap_or_default()), is_kept_alive: true },
+        lock: NewLock { ttl, key_ttl: ttl.max(arguments.at_least.unwrap_or_default()) },
         reports_guard: arguments.waits() && !arguments.quiet && admission.has_default_guard(),
         reports_quorum: AtomicBool::new(false),
         state: Mutex::new(State {

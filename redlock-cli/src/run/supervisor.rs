@@ -549,8 +549,8 @@ const CHECKS_PER_TTL: u32 = 20;
 /// The TTL divided by this number is the safety margin between SIGKILL and the lock's expiry. The margin is
 /// needed because the signal may be late on a busy machine.
 const KILL_MARGIN_DIVISOR: u32 = 30;
-/// The longest time between a proven loss and SIGKILL. An extension finds a restart within 30 s, and the
-/// restarted servers grant the lock to another run after a minute.
+/// The longest time between a proven loss and SIGKILL. Another run may already hold the lock, for example
+/// after a failover.
 const MAX_GRACE_AFTER_LOSS: Duration = Duration::from_secs(20);
 /// How long to wait for the first watchdog to become ready.
 const WATCHDOG_START_TIMEOUT: Duration = Duration::from_secs(5);

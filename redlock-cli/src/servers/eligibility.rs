@@ -31,8 +31,7 @@ impl Eligibility {
         sent: Instant,
     ) -> Self {
         let (lifetime, now) = (voter.observe(answer, sent, Instant::now), Instant::now());
-        let no_vote =
-            rules.check_new(|| answer.uptime, answer.server.as_deref(), lifetime.as_deref(), lock, now).err();
+        let no_vote = rules.check_new(answer, lifetime.as_deref(), lock, now, || now).err();
         if no_vote.as_ref().is_none_or(|error| error.kind() != BackendErrorKind::Transient) {
             return Self { no_vote, ..Self::default() };
         }

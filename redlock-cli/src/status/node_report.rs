@@ -24,7 +24,7 @@ pub(crate) struct Facts {
     pub(crate) uptime: Option<Duration>,
     /// Whether the admission rules would let the server vote for a run with the default TTL.
     pub(crate) eligibility: Eligibility,
-    /// How much longer the restart guard would make the server wait for a plain lock with a TTL of an hour.
+    /// How much longer the restart guard would make the server wait for a lock with a TTL of an hour.
     pub(crate) longest_wait: Option<Duration>,
     pub(crate) skew: Option<Skew>,
     /// The name of an earlier node in the list that points to the same server, if there is one.
@@ -97,14 +97,15 @@ impl NodeReport {
         if facts.answered.is_ok() {
             let risks = facts.server.iter().flat_map(|server| server.risks());
             let risks = risks.filter(|risk| max_ttl.is_none() || *risk != ServerRisk::ForgetsAtRestart);
-            warnings.extend(risks.map(|risk| match (&risk, facts.longest_wait) {
-                (ServerRisk::ForgetsAtRestart, Some(wait)) => format!(
-                    "{risk}; the server has started recently, so it cannot vote on a `lock` call with a TTL of \
-                     an hour for another {}",
+            warnings.extend(risks.map(|risk| risk.to_string()));
+            // With `max_ttl`, the vote's status shows the whole wait.
+            if let Some(wait) = facts.longest_wait.filter(|_| max_ttl.is_none()) {
+                warnings.push(format!(
+                    "the server has started recently, so it cannot vote on a lock with a TTL of an hour for \
+                     another {}; a shorter TTL waits for less",
                     readable(wait)
-                ),
-                _ => risk.to_string(),
-            }));
+                ));
+            }
             if facts.server.as_ref().is_none_or(|server| server.role.is_none()) {
                 warnings.push("cannot determine the server's role; grant +info to the Redis user".to_owned());
             }

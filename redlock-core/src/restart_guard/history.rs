@@ -13,6 +13,7 @@ use crate::{
     restart_guard::{
         local_sign::{Sign, shows_another_server},
         rules::{Lifetime, Location, ServerHistory},
+        uptime::UptimeReading,
     },
 };
 
@@ -36,24 +37,24 @@ impl Voter {
     }
 
     /// Records that the node has just sent `answer`, for a request that was `sent` at this time. Returns
-    /// `None` if the server has no ID and need not wait.
+    /// `None` if the uptime is pending, or if the server has no ID and need not wait.
     ///
-    /// This method does not read the clock if a server with the same ID sent the previous reply.
+    /// This method does not read the clock if the same server process sent the previous reply.
     pub fn observe<T>(
         &self,
         answer: &Answer<T>,
         sent: Instant,
-        now: impl FnOnce() -> Instant,
+        now: impl Fn() -> Instant,
     ) -> Option<Arc<Lifetime>> {
-        let server = answer.server.as_ref();
-        if let Some(known) = server.and_then(|server| self.state().history.recognize(server, sent)) {
+        if answer.uptime == Uptime::Pending {
+            return None;
+        }
+        let (server, reading) =
+            (answer.server.as_ref(), UptimeReading { uptime: answer.uptime.at_least(), sent });
+        let mut state = self.state();
+        if let Some(known) = server.and_then(|server| state.history.recognize(server, reading, &now)) {
             return Some(known);
         }
-        let now = now();
-        if answer.uptime == Uptime::Pending {
-            return Some(Lifetime::pending(now));
-        }
-        let mut state = self.state();
         let identity = server.and_then(|server| server.local_address.zip(server.id.clone()));
         if let Some((address, id)) = &identity
             && !(state.history.has_identified_a_server() || state.is_withdrawn)
@@ -61,7 +62,7 @@ impl Voter {
             state.sign = Sign::post(*address, id);
         }
         let locate = || identity.map_or(Location::Local, |(address, id)| locate(address, &id));
-        state.history.record(server, locate, answer.uptime.at_least(), sent, now)
+        state.history.record(server, locate, reading, now())
     }
 
     /// Stops telling the other clients on this machine about the node's server, now and in the future.

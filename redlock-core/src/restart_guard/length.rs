@@ -1,8 +1,7 @@
 //! Computes how long a server that may have forgotten locks must wait before it votes on a new lock.
 //!
-//! The wait must outlast the previous holder's work. The holder of a plain lock does not notice a restart, so
-//! it can work for the whole TTL. The holder of a lock that is kept alive notices at its next extension,
-//! which is due within 30 s, so a minute is enough whatever the TTL.
+//! The wait must outlast the previous holder's validity. A holder may never hear of the restart, for example
+//! because its connection does not reconnect, so the wait is the same for every kind of call.
 
 use std::time::Duration;
 
@@ -13,29 +12,27 @@ pub struct NewLock {
     pub ttl: Duration,
     /// The TTL of the lock's keys, which a minimum hold can raise above `ttl`.
     pub key_ttl: Duration,
-    /// Whether the lock will be extended in the background, and its work will stop if it is lost.
-    pub is_kept_alive: bool,
 }
 
 impl NewLock {
-    /// Describes a lock that has no minimum hold, and is not known to be kept alive.
+    /// Describes a lock that has no minimum hold.
     #[must_use]
     pub fn plain(ttl: Duration) -> Self {
-        Self { ttl, key_ttl: ttl, is_kept_alive: false }
+        Self { ttl, key_ttl: ttl }
     }
 
-    /// Returns the whole length of the wait. Set `has_copy` if the server has an append-only file or is a
-    /// promoted replica. Such a server has probably kept any lock that is older than a minute.
-    pub(crate) fn length_of_wait(self, has_copy: bool) -> Duration {
-        let limit = if self.is_kept_alive || has_copy { SHORT_WAIT } else { LONGEST_WAIT };
+    /// Returns the whole length of the wait. A promoted replica waits for at most a minute, because it has
+    /// probably received every lock that is older.
+    pub(crate) fn length_of_wait(self, was_promoted: bool) -> Duration {
+        let limit = if was_promoted { SHORT_WAIT } else { LONGEST_WAIT };
         self.ttl.min(limit).max(self.key_ttl.min(SHORT_WAIT))
     }
 }
 
-/// The longest wait for a lock that is kept alive, and the most that a minimum hold counts for. Without that
-/// limit, a harmless restart would lock a daily job out for a day.
+/// The longest wait of a promoted replica, and the most that a minimum hold counts for. Without that limit, a
+/// harmless restart would lock a daily job out for a day.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_mins(1);
-/// The longest wait for a plain lock.
+/// The longest wait of any server.
 pub const LONGEST_WAIT: Duration = Duration::from_hours(1);
 
 #[cfg(test)]
@@ -49,11 +46,8 @@ mod tests {
     }
 
     fn any_lock() -> impl Strategy<Value = NewLock> {
-        (any_duration(), any_duration(), any::<bool>()).prop_map(|(ttl, min_hold, is_kept_alive)| NewLock {
-            ttl,
-            key_ttl: ttl.max(min_hold),
-            is_kept_alive,
-        })
+        (any_duration(), any_duration())
+            .prop_map(|(ttl, min_hold)| NewLock { ttl, key_ttl: ttl.max(min_hold) })
     }
 
     proptest! {
@@ -62,27 +56,27 @@ mod tests {
         #[test]
         fn wait_outlasts_the_keys_for_up_to_a_minute_but_never_exceeds_their_ttl_or_an_hour(
             lock in any_lock(),
-            has_copy: bool,
+            was_promoted: bool,
         ) {
-            let wait = lock.length_of_wait(has_copy);
+            let wait = lock.length_of_wait(was_promoted);
             prop_assert!(lock.key_ttl.min(SHORT_WAIT) <= wait && wait <= lock.key_ttl.min(LONGEST_WAIT));
         }
 
         #[test]
-        fn wait_exceeds_a_minute_only_to_cover_a_plain_lock_on_a_server_without_a_copy(
+        fn wait_exceeds_a_minute_only_to_cover_the_ttl_on_a_server_that_was_not_promoted(
             lock in any_lock(),
-            has_copy: bool,
+            was_promoted: bool,
         ) {
-            let wait = lock.length_of_wait(has_copy);
-            prop_assert_eq!(wait > SHORT_WAIT, lock.ttl > SHORT_WAIT && !lock.is_kept_alive && !has_copy);
+            let wait = lock.length_of_wait(was_promoted);
+            prop_assert_eq!(wait > SHORT_WAIT, lock.ttl > SHORT_WAIT && !was_promoted);
             prop_assert!(wait <= SHORT_WAIT || wait == lock.ttl.min(LONGEST_WAIT));
         }
 
         #[test]
-        fn longer_lock_never_waits_less(lock in any_lock(), more in any_duration(), has_copy: bool) {
+        fn longer_lock_never_waits_less(lock in any_lock(), more in any_duration(), was_promoted: bool) {
             let held_longer = NewLock { key_ttl: lock.key_ttl + more, ..lock };
             let longer = NewLock { ttl: lock.ttl + more, ..held_longer };
-            prop_assert!([lock, held_longer, longer].map(|it| it.length_of_wait(has_copy)).is_sorted());
+            prop_assert!([lock, held_longer, longer].map(|it| it.length_of_wait(was_promoted)).is_sorted());
         }
     }
 }

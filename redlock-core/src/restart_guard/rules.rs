@@ -16,7 +16,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::length::{LONGEST_WAIT, NewLock};
+use super::{
+    length::{LONGEST_WAIT, NewLock},
+    uptime::UptimeReading,
+};
 use crate::backend::server::{ServerInfo, StartedFrom};
 
 /// The facts that decide whether a server waits.
@@ -28,6 +31,7 @@ struct Facts {
     is_replacement: bool,
     started_from: Option<StartedFrom>,
     is_local: bool,
+    /// Whether the server is the lock manager's only server, and stands alone.
     is_only_server: bool,
     /// Whether the server has had an append-only file since it started.
     has_append_only_file: bool,
@@ -40,8 +44,6 @@ pub(crate) enum Cause {
     Failover,
     /// The server has started recently.
     Start,
-    /// The server has not reported its uptime yet.
-    Pending,
 }
 
 impl Facts {
@@ -94,6 +96,19 @@ struct KnownProcess {
     lifetime: Arc<Lifetime>,
     /// The number of the newest connection over which the process has replied.
     newest_connection: Option<u64>,
+    /// The latest uptime, or `None` once another process with the same ID has replied.
+    reading: Option<UptimeReading>,
+}
+
+impl KnownProcess {
+    /// Returns whether this process has sent the reply in which `server` reported the `next` uptime.
+    fn has_sent(&mut self, server: &ServerInfo, next: UptimeReading, now: impl FnOnce() -> Instant) -> bool {
+        if self.lifetime.server.id != server.id {
+            return false;
+        }
+        self.reading.take_if(|reading| reading.advance(next, now));
+        self.reading.is_some()
+    }
 }
 
 /// What a lock manager knows about one server process.
@@ -133,18 +148,24 @@ impl ServerHistory {
         self.last_reply.is_some()
     }
 
-    /// Records a reply to a request that was `sent` at this time, if `server` also sent the previous reply.
-    /// Returns `None`, and records nothing, for any other server.
-    pub(crate) fn recognize(&mut self, server: &ServerInfo, sent: Instant) -> Option<Arc<Lifetime>> {
-        let latest = self.known.last_mut().filter(|latest| latest.lifetime.server.id == server.id)?;
+    /// Records a reply from `server`, if the same process sent the previous reply. Returns `None` otherwise.
+    pub(crate) fn recognize(
+        &mut self,
+        server: &ServerInfo,
+        reading: UptimeReading,
+        now: impl FnOnce() -> Instant,
+    ) -> Option<Arc<Lifetime>> {
+        let latest = self.known.last_mut()?;
+        if !latest.has_sent(server, reading, now) {
+            return None;
+        }
         latest.newest_connection = latest.newest_connection.max(server.connection);
-        self.last_reply = self.last_reply.max(Some(sent));
+        self.last_reply = self.last_reply.max(Some(reading.sent));
         Some(latest.lifetime.clone())
     }
 
-    /// Records a reply from `server` to a request that was `sent` at this time. `uptime` is a lower bound on
-    /// the server's uptime at `now`, if the backend reports one. For a server with a local address, `locate`
-    /// is called later if the server's wait depends on the result.
+    /// Records a reply from `server`, which has at least the uptime of `reading` at `now`. For a server with
+    /// a local address, `locate` is called later if the server's wait depends on the result.
     ///
     /// A server without an ID is not remembered, so each of its replies is judged as a first reply. The
     /// result is `None` if such a server need not wait.
@@ -152,20 +173,19 @@ impl ServerHistory {
         &mut self,
         server: Option<&Arc<ServerInfo>>,
         locate: impl FnOnce() -> Location + Send + 'static,
-        uptime: Option<Duration>,
-        sent: Instant,
+        reading: UptimeReading,
         now: Instant,
     ) -> Option<Arc<Lifetime>> {
         let Some(server) = server.filter(|server| server.id.is_some()) else {
-            let uptime = uptime.filter(|uptime| *uptime < LONGEST_WAIT)?;
+            let uptime = reading.uptime.filter(|uptime| *uptime < LONGEST_WAIT)?;
             let server = server.cloned().unwrap_or_default();
             let gap = self.gap(&server, locate, None, uptime, now)?;
             return Some(Arc::new(Lifetime { server, number: None, gap: Some(gap) }));
         };
-        if let Some(latest) = self.recognize(server, sent) {
+        if let Some(latest) = self.recognize(server, reading, || now) {
             return Some(latest);
         }
-        let position = self.known.iter().position(|known| known.lifetime.server.id == server.id);
+        let position = self.known.iter_mut().position(|known| known.has_sent(server, reading, || now));
         // A server that returns has kept its keys, unless it has been promoted since it was last in use,
         // which takes a new connection. If every return counted as a failover, two connections to different
         // servers would stop all locking.
@@ -175,14 +195,15 @@ impl ServerHistory {
         };
         let known = position.map(|position| self.known.remove(position)).filter(has_kept_keys);
         let known = known.unwrap_or_else(|| KnownProcess {
-            lifetime: Arc::new(self.new_lifetime(server, locate, uptime, now)),
+            lifetime: Arc::new(self.new_lifetime(server, locate, reading.uptime, now)),
             newest_connection: None,
+            reading: Some(reading),
         });
         if self.known.len() == MAX_LIFETIMES {
             self.known.remove(0);
         }
         self.known.push(known);
-        self.recognize(server, sent)
+        self.recognize(server, reading, || now)
     }
 
     fn new_lifetime(
@@ -221,7 +242,7 @@ impl ServerHistory {
             is_replacement: silence.is_some() || server.unpinned.is_some_and(|it| it.is_replacement),
             started_from: server.started_from,
             is_local: false,
-            is_only_server: self.is_only_server,
+            is_only_server: self.is_only_server && server.stands_alone(),
             has_append_only_file: server.is_persistent == Some(true) && !server.may_have_late_file,
         };
         let is_local = server.local_address.is_some();
@@ -240,16 +261,9 @@ impl ServerHistory {
 }
 
 impl Lifetime {
-    /// Describes a server that has replied at `now`, but has not reported its uptime yet.
-    pub(crate) fn pending(now: Instant) -> Arc<Self> {
-        let gap =
-            Gap { seen: now, age: Duration::ZERO, cause: Cause::Pending, is_avoidable: false, applies: None };
-        Arc::new(Self { server: Arc::default(), number: None, gap: Some(gap) })
-    }
-
     /// Returns the whole length of the server's wait for this lock, if the server must wait at all.
     pub(crate) fn length_of_wait(&self, lock: NewLock) -> Duration {
-        lock.length_of_wait(self.server.is_persistent == Some(true) || self.server.was_promoted == Some(true))
+        lock.length_of_wait(self.server.was_promoted == Some(true))
     }
 
     /// Returns whether starting the server with `--appendonly yes` would have avoided its wait, and is

@@ -47,7 +47,7 @@ impl Sent {
         }
         reply.standing.lifetime = lifetime;
         let lifetime = reply.standing.lifetime.as_deref();
-        let check_new = || admission.check_new(uptime, server, lifetime, request.claim.lock, sent);
+        let check_new = || admission.check_new(facts, lifetime, request.claim.lock, sent, || settings.now());
         match request.action {
             Action::Acquire(..) => report(node, facts, sent, check_new())?,
             Action::Raise(_) if is_grant => report(node, facts, sent, check_new())?,

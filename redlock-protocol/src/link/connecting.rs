@@ -18,7 +18,7 @@ use redlock_core::{BackendError, BackendErrorKind, Runtime, node::in_one_line};
 
 use super::{ConnectionState, Link, NO_CONNECTION, QueuedCommand};
 use crate::{
-    client::{ClientConnection, Connect, LeadsTo},
+    client::{Access, ClientConnection, Connect, LeadsTo},
     futures::within,
 };
 
@@ -74,7 +74,7 @@ impl<C: ClientConnection> ConnectAttempt<C> {
         match result {
             Ok(connection) => {
                 state.server = mem::take(&mut state.next_server);
-                state.latest = state.server.record_opening(connection.local_address());
+                state.latest = state.server.record_opening(Access::of(&connection, self.link.leads_to));
                 state.reconnect.connected();
                 state.connect_error = None;
                 // Send the queued commands while the state is still locked, so that no newer command can

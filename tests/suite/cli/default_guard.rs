@@ -120,30 +120,32 @@ fn server_that_loaded_a_snapshot_waits_unless_it_is_trusted() {
 }
 
 #[test]
-fn status_says_how_long_a_server_without_a_file_makes_a_long_lock_wait() {
-    let warning = |server, options: &str| {
-        let status = CommandLine::new(&[server], &format!("status --timeout 20s {options}")).finish();
-        status.out.lines().find(|line| line.contains("warning: ")).unwrap().to_owned()
+fn status_warns_of_a_long_wait_with_or_without_a_file() {
+    let warnings = |servers: &[Server], options: &str| {
+        let status = CommandLine::new(servers, &format!("status --timeout 20s {options}")).finish();
+        let is_about_the_wait =
+            |line: &&str| line.contains("warning: ") && line.contains("of an hour for another");
+        status.out.lines().filter(is_about_the_wait).map(str::to_owned).collect::<Vec<_>>()
     };
-    let waits = warning(Server::start_elsewhere(&[]), "");
-    assert!(waits.contains("no append-only file") && waits.contains("of an hour for another "), "{waits}");
-    assert!(waits.ends_with("another 1h") || waits.contains("another 59m"), "{waits}");
-    for quiet in
-        [warning(Server::start(), ""), warning(Server::start_elsewhere(&[]), "--trust-restarted-servers")]
-    {
-        assert!(!quiet.contains("for another"), "{quiet}");
+    let servers = ["no", "yes"].map(|has_file| Server::start_elsewhere(&["--appendonly", has_file]));
+    let waits = warnings(&servers, "");
+    let is_long = |wait: &String| wait.contains("another 1h") || wait.contains("another 59m");
+    assert!(waits.len() == 2 && waits.iter().all(is_long), "{waits:?}");
+    for options in ["--trust-restarted-servers", "--max-ttl 1m"] {
+        assert_eq!(warnings(&servers, options), [""; 0]);
     }
+    assert_eq!(warnings(&[Server::start()], ""), [""; 0]);
 }
 
 #[test]
-fn run_with_a_long_ttl_or_minimum_hold_waits_for_at_most_a_minute() {
-    in_parallel(["--ttl 30m", "--at-least 23h"], |options| {
+fn run_waits_for_its_ttl_but_a_minimum_hold_counts_for_at_most_a_minute() {
+    in_parallel([("--ttl 30m", 1_700..=1_800), ("--at-least 23h", 31..=60)], |(options, expected)| {
         drop(CommandLine::without_nodes(""));
         let servers = [Server::start_elsewhere(&[])];
         let run =
             CommandLine::new(&servers, &format!("run --verbose --no-wait {options} x -- true")).finish();
         let waits = run.full_err.split("can vote on this lock in ").skip(1);
         let longest = waits.map(|rest| rest.split(' ').next().unwrap().parse::<u32>().unwrap()).max();
-        assert!(run.code == 69 && longest.is_some_and(|wait| (31..=60).contains(&wait)), "{run:?}");
+        assert!(run.code == 69 && longest.is_some_and(|wait| expected.contains(&wait)), "{run:?}");
     });
 }

@@ -149,7 +149,11 @@ fn known_node_has_no_vote_until_its_new_server_is_identified() {
 fn new_node_has_no_vote_for_as_long_as_its_uptime_is_pending() {
     Harness::new(1).test(async |harness| {
         let builder = || harness.builder_over(|node| LateIdentity::new(node, &Arc::default()));
-        for builder in [builder(), builder().max_ttl(TTL).unknown_uptime_votes()] {
+        let trusting = || builder().trust_restarted_servers();
+        trusting().allow_eviction().build().unwrap().lock("y", TTL).await.unwrap().forget();
+        for builder in
+            [builder(), builder().max_ttl(TTL).unknown_uptime_votes(), builder().allow_eviction(), trusting()]
+        {
             let error = builder.build().unwrap().lock("x", TTL).acquire_timeout(s(600)).await.unwrap_err();
             assert!(
                 matches!(error, Error::NoQuorum(_)) && error.to_string().contains("not reported"),

@@ -1,7 +1,7 @@
 //! Tests how the default restart guard protects locks whose TTL exceeds a minute.
 //!
-//! A server waits for the whole TTL of a plain lock. It waits for only a minute if the lock is kept alive,
-//! because the holder then notices the restart and stops its work within that minute.
+//! A server waits for the new lock's whole TTL, whatever the call, because a holder may never hear of the
+//! restart.
 
 use std::{
     cell::Cell,
@@ -15,8 +15,6 @@ use redlock_tests::harness::{Harness, ms, s};
 use rstest::rstest;
 
 const TTL: Duration = Duration::from_mins(10);
-/// The longest time between a proven loss and the SIGKILL of `redlock run`.
-const GRACE_MILLIS: u64 = 20_000;
 
 /// How a client acquires its lock and works under it.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -24,13 +22,13 @@ enum Style {
     Using,
     KeepAlive,
     Plain,
-    /// The calls of `redlock run`, for a job that ignores SIGTERM.
+    /// The calls of `redlock run`.
     Command,
 }
 
 impl Style {
     /// Waits for the lock, calls `begin`, and works for as long as this style of holder would.
-    async fn work(self, harness: &Harness, redlock: &Redlock, begin: impl FnOnce()) {
+    async fn work(self, redlock: &Redlock, begin: impl FnOnce()) {
         let request = || redlock.lock("x", TTL).retry_forever();
         match self {
             Self::Using => {
@@ -51,10 +49,9 @@ impl Style {
                 lock.lease().lost().await;
             }
             Self::Command => {
-                let guard = request().kept_alive().await.unwrap().keep_alive_eagerly();
+                let guard = request().await.unwrap().keep_alive_eagerly();
                 begin();
                 guard.lost().await;
-                harness.sleep(GRACE_MILLIS).await;
             }
         }
     }
@@ -69,21 +66,26 @@ async fn wait_after_a_crash(harness: &Harness, request: LockRequest) -> u64 {
 }
 
 #[rstest]
-fn same_call_does_not_overlap_the_holder_after_a_crash(
+fn second_client_does_not_overlap_the_holder_after_a_crash(
     #[values(Style::Using, Style::KeepAlive, Style::Plain, Style::Command)] style: Style,
     #[values(1, 3)] nodes: usize,
+    #[values(false, true)] is_cut_off: bool,
 ) {
-    for (seed, crash_after) in (0..).zip([0, 1_000, 19_000, 31_000, 200_000, 500_000]) {
+    let cases = [0, 1_000, 19_000, 31_000, 200_000, 500_000].map(|it| [(it, style), (it, Style::Using)]);
+    for (seed, (crash_after, second_style)) in (0..).zip(cases.concat()) {
         Harness::seeded(seed, nodes).test(async |harness| {
-            let (first, second, begun) = (harness.redlock(), harness.redlock(), Cell::new(None::<Instant>));
+            let links: Vec<_> = harness.nodes.iter().map(MemoryBackend::connect).collect();
+            let first = Redlock::builder(harness.runtime.clone()).nodes(links.clone()).build().unwrap();
+            let (second, begun) = (harness.redlock(), Cell::new(None::<Instant>));
             let holder = async {
-                style.work(harness, &first, || ()).await;
+                style.work(&first, || ()).await;
                 harness.now()
             };
             let competitor = async {
                 harness.sleep(1 + crash_after).await;
+                links.iter().filter(|_| is_cut_off).for_each(MemoryBackend::shut_down);
                 harness.nodes.iter().for_each(MemoryBackend::restart_empty);
-                let work = style.work(harness, &second, || begun.set(Some(harness.now())));
+                let work = second_style.work(&second, || begun.set(Some(harness.now())));
                 harness.cancel_after(TTL + s(1), work).await;
             };
             let (ended, ()) = join(holder, competitor).await;
@@ -120,17 +122,20 @@ fn every_kind_of_plain_lock_waits_for_its_ttl() {
 }
 
 #[test]
-fn long_using_and_long_minimum_hold_work_one_minute_after_a_restart() {
+fn using_waits_for_its_ttl_but_a_minimum_hold_counts_for_at_most_a_minute() {
     Harness::new(3).test(async |harness| {
         let redlock = harness.redlock();
-        let using = || redlock.using("x", Duration::from_mins(30), async |_| ()).retry_count(0);
+        let using = || redlock.using("x", TTL, async |_| ()).retry_count(0);
         let daily = || redlock.try_lock("y", s(30)).min_hold(Duration::from_hours(23));
         harness.nodes.iter().for_each(MemoryBackend::restart_empty);
         harness.sleep(59_999).await;
-        assert!(using().await.is_err() && daily().await.is_err());
+        assert!(daily().await.is_err());
+        harness.sleep(1).await;
+        daily().await.unwrap().forget();
+        harness.sleep(539_999).await;
+        assert!(using().await.is_err());
         harness.sleep(1).await;
         using().await.unwrap();
-        daily().await.unwrap().forget();
     });
 }
 
@@ -140,15 +145,17 @@ fn error_explains_a_wait_of_over_a_minute() {
         harness.nodes[0].restart_empty();
         harness.sleep(50_000).await;
         let redlock = harness.redlock();
-        let error = redlock.try_lock("x", s(61)).await.unwrap_err().to_string();
-        for part in
-            ["in 11 s", "TTL sets this wait", "`using` extends a short TTL", "every client of this lock"]
-        {
-            assert!(error.contains(part), "{error}");
+        let plain = redlock.try_lock("x", s(61)).await.unwrap_err();
+        let using = redlock.using("x", s(61), async |_| ()).retry_count(0).await.unwrap_err();
+        for error in [plain.to_string(), using.to_string()] {
+            for part in
+                ["in 11 s", "TTL sets this wait", "TTL of 30 s", "a failover", "all clients of this lock"]
+            {
+                assert!(error.contains(part), "{error}");
+            }
         }
         let short = redlock.try_lock("x", s(60)).await.unwrap_err().to_string();
-        let kept = redlock.using("x", TTL, async |_| ()).await.unwrap_err().to_string();
-        assert!(!short.contains("`using`") && !kept.contains("`using`"), "{short}\n{kept}");
+        assert!(!short.contains("`using`"), "{short}");
     });
 }
 

@@ -1,12 +1,13 @@
 //! Tests that the default restart guard finds its facts in the `INFO` of real servers. The rules and their
 //! timing are tested in simulated time, in `in_memory/default_guard.rs`.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use redlock_redis_rs::{Error, Lock, Redlock};
+use redlock_redis_rs::{Error, Lock, RedisBackend, Redlock, TokioRuntime};
 use redlock_tests::harness::{
     adapter::Adapter,
     proxy::Proxy,
+    sentinel::{self, MASTER},
     server::{Server, eventually, wait_until},
 };
 use rstest::rstest;
@@ -126,6 +127,43 @@ async fn append_only_file_exempts_a_new_server_elsewhere_only_if_it_is_the_only_
     let servers = [(); 3].map(|()| Server::start_elsewhere(&["--appendonly", "yes"]));
     assert_waits(&new_manager(adapter, servers.iter().map(Server::url)), "docs/restarts.md").await;
     drop(new_manager(adapter, [servers[0].url()]).try_lock("y", TTL).await.unwrap());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn append_only_file_that_was_not_reloaded_does_not_shorten_the_wait(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+) {
+    let mut server = Server::start_durable();
+    let redlock = known(adapter, server.url()).await;
+    server.restart_empty();
+    let error = redlock.lock("x", 10 * TTL).await.unwrap_err().to_string();
+    assert!(error.contains("TTL sets this wait"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_primary_with_a_file_waits_if_it_has_a_replica() {
+    let (primary, replica) = (Server::start_elsewhere(&["--appendonly", "yes"]), Server::start());
+    replica.command::<()>(&["REPLICAOF", "127.0.0.2", &primary.port().to_string()]);
+    assert!(eventually(SOON, || primary.info("replication", "connected_slaves") == 1.0).await);
+    for adapter in ADAPTERS {
+        assert_waits(&new_manager(adapter, [primary.url()]), "s (see \"Avoiding the wait\"").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_primary_with_a_file_waits_if_a_sentinel_names_it() {
+    let primary = Server::start_elsewhere(&["--appendonly", "yes"]);
+    let sentinel =
+        Server::start_sentinel(&format!("sentinel monitor {MASTER} 127.0.0.2 {} 1\n", primary.port()));
+    let fred_url = sentinel::fred_url([&sentinel]);
+    let redis_rs = RedisBackend::open_sentinel([sentinel.url()], MASTER, Default::default()).unwrap();
+    let callers = Adapter::Fred.over_callers_connection(&fred_url).await;
+    for node in [Arc::new(redis_rs), Adapter::Fred.open(&fred_url), callers] {
+        let redlock =
+            Redlock::builder(TokioRuntime::current()).node(node).node_timeout(SOON).build().unwrap();
+        assert_waits(&redlock, "has just started").await;
+    }
 }
 
 /// The server may not report that it has reloaded such a file, and the error must not ask for one.

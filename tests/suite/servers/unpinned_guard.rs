@@ -1,7 +1,11 @@
 //! Tests the restart guard over a caller's connection and on a Cluster, where each reply can come from
 //! another server.
 
-use std::{assert_matches, sync::Arc, time::Duration};
+use std::{
+    assert_matches,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 use redlock_core::{Error, LockBackend, LockRequest, Redlock, RedlockBuilder, TokioRuntime};
@@ -89,6 +93,37 @@ async fn only_the_crashed_shard_of_a_cluster_waits(
     assert!(held.is_valid() && !error.contains("trust_restarted_servers"), "{error}");
 }
 
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_shard_of_a_cluster_waits_although_it_has_a_file(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+) {
+    let cluster = Cluster::start(1, &["--appendonly", "yes", "--cluster-node-timeout", "600000"]);
+    let seed = Proxy::to(&cluster.servers[0]);
+    let url = seed.listen_elsewhere();
+    for node in [adapter.open_cluster(&url), adapter.open(&url)] {
+        let error = waits(builder(node).build().unwrap().lock("x", TTL)).await;
+        assert!(!error.contains("--appendonly"), "{error}");
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_to_a_cluster_asks_for_no_report_while_the_reports_are_fresh(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+) {
+    let (cluster, proxies) = Cluster::start_behind_proxies(2, &["--cluster-node-timeout", "600000"]);
+    assert_ne!(cluster.owner("a"), cluster.owner("b"));
+    let redlock = builder(adapter.open_cluster(&proxies[0].url())).build().unwrap();
+    let start = Instant::now();
+    for name in ["a", "b"].repeat(50) {
+        redlock.try_lock(name, TTL).await.unwrap().unlock().await.unwrap();
+    }
+    let asked: usize = proxies.iter().map(|proxy| proxy.sent("maxmemory_policy")).sum();
+    // A report is due every 5 s, and one request to the other shard can ask in vain.
+    assert!((2..=4 * (1 + start.elapsed().as_secs() as usize / 5)).contains(&asked), "{asked}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_fred_client_can_be_local_until_its_server_restarts() {
     let mut server = Server::start();
@@ -137,6 +172,16 @@ async fn strict_options_refuse_a_callers_connection(
     let lenient = over(adapter, &url).await.max_ttl(TTL).unknown_uptime_votes().build().unwrap();
     let parts = lenient.lock("y", TTL).await.unwrap().into_parts();
     lenient.from_parts(&parts).await.unwrap().extend(TTL).await.unwrap();
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn default_wait_applies_where_max_ttl_cannot(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+) {
+    let server = Server::start_elsewhere(&[]);
+    let lenient = over(adapter, &server.url()).await.max_ttl(TTL).unknown_uptime_votes().build().unwrap();
+    waits(lenient.lock("x", TTL)).await;
 }
 
 #[rstest]

@@ -26,6 +26,10 @@ fn promoted(id: impl ToString, connection: u64) -> Arc<ServerInfo> {
     Arc::new(ServerInfo { was_promoted, connection, ..(*server(id, Nothing)).clone() })
 }
 
+fn reading(uptime: Option<Duration>, sent: Instant) -> UptimeReading {
+    UptimeReading { uptime, sent }
+}
+
 /// Records a reply at `now` from a server that started at `started`. Returns its wait for a lock with `TTL`.
 fn reply(history: &mut ServerHistory, server: &Arc<ServerInfo>, started: u64, now: u64) -> Option<u64> {
     wait(history, server, Some(at(now) - at(started)), TTL, now).map(|wait| wait.as_secs())
@@ -39,7 +43,7 @@ fn wait(
     ttl: Duration,
     now: u64,
 ) -> Option<Duration> {
-    let lifetime = history.record(Some(server), || Location::Remote, uptime, at(now), at(now))?;
+    let lifetime = history.record(Some(server), || Location::Remote, reading(uptime, at(now)), at(now))?;
     lifetime.gap.as_ref()?.wait(lifetime.length_of_wait(NewLock::plain(ttl)), at(now))
 }
 
@@ -71,7 +75,8 @@ fn append_only_file_is_advised_only_if_it_ends_the_wait_and_erases_no_data() {
     let is_advised = |mut history: ServerHistory, started_from| {
         let server =
             ServerInfo { is_persistent: Some(false), started_from, ..(*server("b", Nothing)).clone() };
-        let lifetime = history.record(Some(&server.into()), || Location::Remote, Some(TTL), at(200), at(200));
+        let lifetime =
+            history.record(Some(&server.into()), || Location::Remote, reading(Some(TTL), at(200)), at(200));
         lifetime.unwrap().needs_append_only_file()
     };
     let data = [Some(Nothing), Some(Snapshot), None];
@@ -110,12 +115,12 @@ fn server_without_an_uptime_waits_only_if_it_has_replaced_a_known_server() {
 }
 
 #[test]
-fn long_lock_waits_for_only_a_minute_if_the_server_has_a_file_or_was_promoted() {
+fn long_lock_waits_for_only_a_minute_if_the_server_was_promoted() {
     let (uptime, day) = (Some(Duration::from_secs(1)), Duration::from_hours(24));
     let unknown = (*server("b", Nothing)).clone();
     for (server, seconds) in [
         (ServerInfo { is_persistent: Some(false), was_promoted: Some(false), ..unknown.clone() }, 3_599),
-        (ServerInfo { is_persistent: Some(true), ..unknown.clone() }, 59),
+        (ServerInfo { is_persistent: Some(true), ..unknown.clone() }, 3_599),
         (ServerInfo { was_promoted: Some(true), ..unknown.clone() }, 59),
         (unknown, 3_599),
     ] {
@@ -125,13 +130,24 @@ fn long_lock_waits_for_only_a_minute_if_the_server_has_a_file_or_was_promoted() 
 }
 
 #[test]
-fn only_server_counts_as_new_only_if_it_has_had_its_file_since_it_started() {
-    let waits = [false, true].map(|may_have_late_file| {
-        let server =
-            ServerInfo { is_persistent: Some(true), may_have_late_file, ..(*server("a", Nothing)).clone() };
-        reply(&mut ServerHistory::new(1), &server.into(), 0, 3)
-    });
-    assert_eq!(waits, [None, Some(7)]);
+fn only_server_counts_as_new_only_if_it_stands_alone_and_has_had_its_file_since_it_started() {
+    let new = || ServerInfo { is_persistent: Some(true), ..(*server("a", Nothing)).clone() };
+    let wait = |server: ServerInfo| reply(&mut ServerHistory::new(1), &server.into(), 0, 3);
+    assert_eq!(wait(new()), None);
+    let others = [
+        ServerInfo { may_have_late_file: true, ..new() },
+        ServerInfo { is_in_cluster: true, ..new() },
+        ServerInfo { may_fail_over: true, ..new() },
+        ServerInfo { was_promoted: Some(true), ..new() },
+    ];
+    assert_eq!(others.map(wait), [Some(7); 4]);
+}
+
+#[test]
+fn server_that_restarts_with_the_same_id_is_a_new_process() {
+    let (mut history, first) = (known(), server("first", Nothing));
+    assert_eq!([203, 205, 210].map(|now| reply(&mut history, &first, 200, now)), [Some(7), Some(5), None]);
+    assert_eq!(history.processes, 2);
 }
 
 /// On some systems, the earliest `Instant` is the time at which the client's machine booted.
@@ -143,7 +159,7 @@ fn server_that_started_before_the_clients_clock_still_waits() {
     assert_eq!(now.checked_sub(uptime), None);
     for server in [server("a", Nothing), Arc::default()] {
         let lifetime =
-            ServerHistory::new(3).record(Some(&server), || Location::Remote, Some(uptime), now, now);
+            ServerHistory::new(3).record(Some(&server), || Location::Remote, reading(Some(uptime), now), now);
         assert_eq!(lifetime.unwrap().gap.as_ref().unwrap().wait(TTL, now), Some(TTL - uptime));
     }
 }
@@ -162,7 +178,7 @@ fn local_server_is_located_once_and_only_for_a_lock_whose_wait_exceeds_its_uptim
             location
         };
         let lifetime =
-            ServerHistory::new(3).record(Some(&server), locate, Some(TTL), at(10), at(10)).unwrap();
+            ServerHistory::new(3).record(Some(&server), locate, reading(Some(TTL), at(10)), at(10)).unwrap();
         let wait = |length| (lifetime.gap.as_ref().unwrap().wait(length, at(10)), reads.load(Relaxed));
         assert_eq!(wait(TTL), (None, 0));
         assert_eq!([wait(2 * TTL), wait(2 * TTL)], [(waits.then_some(TTL), 1); 2], "{location:?}");

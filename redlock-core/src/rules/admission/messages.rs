@@ -64,13 +64,13 @@ pub(super) fn unknown_role() -> BackendError {
 #[cold]
 pub(super) fn must_wait(lifetime: &Lifetime, wait: Wait) -> BackendError {
     let event = match wait.cause {
-        Cause::Pending => return pending(),
         Cause::Failover => "has taken over from another server",
         Cause::Start => "has just started",
     };
     let remedy = if wait.length > SHORT_WAIT {
-        "the lock's TTL sets this wait, and `using` extends a short TTL for as long as the work runs; let running \
-         holders finish, and then switch every client of this lock to `using`, or two can hold it; "
+        "the lock's TTL sets this wait; `using` and the redlock command extend their locks, so a TTL of 30 s suits \
+         work of any length, unless it must outlast a failover; let holders finish, and then switch all clients of \
+         this lock together, or two can hold it; "
     } else if lifetime.needs_append_only_file() {
         "a new single server with a volume does not wait if you start it with `--appendonly yes`, but that flag \
          erases an existing server's data; "
