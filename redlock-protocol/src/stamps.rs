@@ -121,16 +121,21 @@ fn record<C: ClientConnection>(link: &Link<C>, id: &[u8], report: &[u8], sent: I
 
 /// Asks the server that stores `keys` for its report.
 ///
-/// The probe bypasses the link, so that neither an error nor an odd reply can replace the connection.
+/// The probe bypasses the link, so that neither an error nor an odd reply can replace the connection. It is
+/// resent as often as a request, because a Cluster client can misroute both after a failover.
 async fn probe<C: ClientConnection>(link: Arc<Link<C>>, keys: Resources) {
-    let sent = now();
-    if let Some((_, mut connection, ())) = link.open_connection(sent, |_| Some(()))
-        && let Ok(reply) = connection.send(C::pack(&Command::stamped_report(&keys)), PROBE_TIMEOUT).await
-        && let Some((_, Stamp::Server { id, report: Some(report), .. })) = Stamp::split(reply)
-    {
-        record(&link, &id, &report, sent);
+    for _ in 0..PROBE_TRIES {
+        let sent = now();
+        if let Some((_, mut connection, ())) = link.open_connection(sent, |_| Some(()))
+            && let Ok(reply) = connection.send(C::pack(&Command::stamped_report(&keys)), PROBE_TIMEOUT).await
+            && let Some((_, Stamp::Server { id, report: Some(report), .. })) = Stamp::split(reply)
+        {
+            return record(&link, &id, &report, sent);
+        }
     }
 }
 
+/// How often the separate probe is sent at most.
+const PROBE_TRIES: usize = 3;
 /// How long a client library may keep the separate probe in its queue.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

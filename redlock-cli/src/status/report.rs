@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::Arc,
-    time::{Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use redlock_redis_rs::{
@@ -58,8 +58,10 @@ impl Report {
             let name = node.name().unwrap_or_default().to_owned();
             let (answered, writes) = (answer.reachable.clone(), answer.write.clone());
             let (voter, rules) = (observer(nodes.len()), arguments.admission());
-            let eligibility_for =
-                |ttl| Eligibility::of(latest, &voter, rules, NewLock::plain(ttl), Instant::now());
+            let eligibility_for = |ttl: Duration| {
+                let lock = NewLock::plain(ttl.min(rules.max_ttl.unwrap_or(ttl)));
+                Eligibility::of(latest, &voter, rules, lock, Instant::now())
+            };
             let (eligibility, longest_wait) =
                 (eligibility_for(DEFAULT_TTL), eligibility_for(LONGEST_WAIT).wait);
             let uptime = latest.uptime.at_least();
@@ -213,8 +215,6 @@ impl Verdict {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

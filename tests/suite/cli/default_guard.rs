@@ -149,3 +149,11 @@ fn run_waits_for_its_ttl_but_a_minimum_hold_counts_for_at_most_a_minute() {
         assert!(run.code == 69 && longest.is_some_and(|wait| expected.contains(&wait)), "{run:?}");
     });
 }
+
+#[test]
+fn status_assumes_no_ttl_above_max_ttl() {
+    let servers = [Server::start_elsewhere(&[])];
+    assert!(soon(|| servers[0].info("server", "uptime_in_seconds") >= 3.0));
+    let status = CommandLine::new(&servers, "status --timeout 20s --max-ttl 1s").finish();
+    assert_eq!(status.code, 0, "{status:?}");
+}
