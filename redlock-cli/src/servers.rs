@@ -227,11 +227,6 @@ fn has_valid_host(url: &str) -> bool {
     is_well_formed && scheme.chars().chain(address.chars()).all(is_allowed)
 }
 
-/// Returns how many of `nodes` nodes form a quorum.
-pub(crate) fn quorum(nodes: usize) -> usize {
-    nodes / 2 + 1
-}
-
 const NODES_VARIABLE: &str = "REDLOCK_NODES";
 /// Some editors write this character at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: char = '\u{feff}';

@@ -9,10 +9,10 @@ use crate::{
     backend::note::Note,
     lock::hold::HoldLimits,
     resources::Resources,
-    restart_guard::length::NewLock,
     round::{claim::Claim, nodes::Nodes},
     rules::{
         drift::Ttl,
+        guard::length::NewLock,
         retry::{RetryOptions, RetryPolicy},
     },
     validation_error::InvalidRequest,

@@ -27,11 +27,11 @@ pub(crate) use self::{
 };
 use crate::{
     backend::{BackendError, server::ServerRisk},
-    error::reply::NodeOutcome,
     resources::Resources,
     rules::{
         fence::RaiseDecision,
         quorum::{FailureReason, Tally},
+        reply::NodeOutcome,
     },
     runtime::Runtime,
     token::Token,

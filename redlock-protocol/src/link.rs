@@ -29,7 +29,7 @@ use crate::{
     error::{Connection, classify_in, of_request},
     known_server::{KnownServer, now},
     reply::Value,
-    reports::{FirstReply, Reports},
+    reports::{FirstReply, ReportCache},
     scripts::Script,
     watcher::Watcher,
 };
@@ -67,7 +67,7 @@ pub(crate) struct Link<C: ClientConnection> {
     /// The source of release notifications from this server, or `None` if the node cannot watch keys.
     pub(crate) watcher: Option<Arc<Watcher>>,
     /// The reports of the servers behind a Cluster or a caller-managed connection.
-    pub(crate) reports: Reports,
+    pub(crate) reports: ReportCache,
     /// When a plain `INFO` last failed, which may have closed its connection.
     pub(crate) plain_info_failed: Mutex<Option<Instant>>,
 }
@@ -191,7 +191,7 @@ impl<C: ClientConnection> Link<C> {
             overdue_attempt: Default::default(),
             dialect,
             watcher: None,
-            reports: Reports::new(first_reply),
+            reports: ReportCache::new(first_reply),
             plain_info_failed: Mutex::default(),
         }
     }

@@ -32,7 +32,7 @@ use crate::{
 pub(crate) type FirstReply = OnceLock<(Vec<u8>, Instant)>;
 
 /// The cached reports of the servers behind one link.
-pub(crate) struct Reports {
+pub(crate) struct ReportCache {
     /// All links of a node share this value.
     first_reply: Arc<FirstReply>,
     state: Mutex<State>,
@@ -74,13 +74,13 @@ impl Server {
 
 /// The permission for one request to ask for its server's report.
 pub(crate) struct Question<'a> {
-    reports: &'a Reports,
+    reports: &'a ReportCache,
     /// The servers that need not report, in the format of
     /// [`Script::stamped`](crate::scripts::Script::stamped).
     pub(crate) fresh: String,
 }
 
-impl Reports {
+impl ReportCache {
     pub(crate) fn new(first_reply: Arc<FirstReply>) -> Self {
         Self { first_reply, state: Mutex::default() }
     }
@@ -109,7 +109,7 @@ impl Reports {
             servers.retain(|_, server| server.is_recent(reading.sent));
             return drop(servers.insert(id.to_vec(), Server::new(reading)));
         };
-        if server.reading.advance(reading, now) {
+        if server.reading.advance(reading, now()) {
             (server.report, server.has_restarted) = (None, true);
         }
     }
@@ -190,16 +190,16 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    fn record_use(reports: &Reports, id: &str, uptime: u64, sent: Instant) {
+    fn record_use(reports: &ReportCache, id: &str, uptime: u64, sent: Instant) {
         reports.record_use(id.as_bytes(), UptimeReading { uptime: Some(s(uptime)), sent });
     }
 
     /// Records a reply with a report, and returns whether its server counts as a replacement.
-    fn record(reports: &Reports, id: &str, uptime: u64, sent: Instant) -> bool {
+    fn record(reports: &ReportCache, id: &str, uptime: u64, sent: Instant) -> bool {
         record_in_mode(reports, id, uptime, sent, "standalone")
     }
 
-    fn record_in_mode(reports: &Reports, id: &str, uptime: u64, sent: Instant, mode: &str) -> bool {
+    fn record_in_mode(reports: &ReportCache, id: &str, uptime: u64, sent: Instant, mode: &str) -> bool {
         record_use(reports, id, uptime, sent);
         let report = format!("uptime_in_seconds:{uptime}\nredis_mode:{mode}");
         reports.record(id.as_bytes(), report.as_bytes(), sent, Access::default());
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn single_server_is_asked_only_when_its_report_is_due() {
-        let (reports, start) = (Reports::new(Arc::default()), now());
+        let (reports, start) = (ReportCache::new(Arc::default()), now());
         let asks = |at| reports.question(at).is_some();
         assert!(asks(start));
         record(&reports, "a", 100, start);
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn shard_that_has_not_been_used_recently_causes_no_question() {
-        let (reports, start) = (Reports::new(Arc::default()), now());
+        let (reports, start) = (ReportCache::new(Arc::default()), now());
         record(&reports, "idle", 100, start);
         record(&reports, "busy", 100, start);
         record(&reports, "busy", 159, start + s(59));
@@ -229,7 +229,7 @@ mod tests {
     /// A shard whose separate probe has failed is asked with the next requests.
     #[test]
     fn few_requests_ask_for_a_missing_report_at_a_time_and_they_list_the_fresh_shards() {
-        let (reports, start) = (Reports::new(Arc::default()), now());
+        let (reports, start) = (ReportCache::new(Arc::default()), now());
         record(&reports, "0123456789", 100, start);
         record_use(&reports, "unknown", 100, start);
         let ask = || reports.question(start);
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn shard_whose_uptime_is_2_s_too_short_is_not_a_replacement() {
         let is_replacement = |(mode, uptime)| {
-            let reports = Reports::new(Arc::new((b"first".to_vec(), now()).into()));
+            let reports = ReportCache::new(Arc::new((b"first".to_vec(), now()).into()));
             let sent = reports.first_reply.get().unwrap().1 + Duration::from_millis(9_900);
             record_in_mode(&reports, "last", uptime, sent, mode)
         };
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn only_a_server_that_started_after_the_first_reply_is_a_replacement() {
-        let (reports, start) = (Reports::new(Arc::default()), now());
+        let (reports, start) = (ReportCache::new(Arc::default()), now());
         let later = start + s(30);
         let found = [("first", 0, start), ("first", 0, later), ("old", 40, later), ("new", 20, later)]
             .map(|(id, uptime, sent)| record(&reports, id, uptime, sent));
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn server_that_restarts_with_the_same_id_loses_its_report_and_is_a_replacement() {
-        let (reports, start) = (Reports::new(Arc::default()), now() - s(1));
+        let (reports, start) = (ReportCache::new(Arc::default()), now() - s(1));
         record(&reports, "a", 100, start);
         record_use(&reports, "a", 0, start + s(1));
         assert!(reports.get(b"a", start + s(1)).is_none() && record(&reports, "a", 0, start + s(1)));

@@ -66,6 +66,7 @@ mod interop;
 mod links;
 mod manual;
 mod modules;
+mod reviewers_tables;
 
 /// Tests on tokio and smol, including runtimes that stall or shut down and threads that exit.
 #[cfg(target_os = "linux")]

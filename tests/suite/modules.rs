@@ -1,4 +1,5 @@
-//! Checks that the modules of each published crate import each other in one direction only.
+//! Checks that the modules of each published crate import each other in one direction only, and that the
+//! core's rules are pure.
 //!
 //! The tests read the source files, and take each `crate::` path as an import. A top-level module includes
 //! the submodules in its directory.
@@ -26,6 +27,42 @@ fn locking_logic_does_not_import_a_backend() {
     assert!(imports["lock"].contains("round") && imports["round"].contains("rules"), "{imports:?}");
     let mut importing = imports.iter().filter(|(module, of)| *module != "memory" && of.contains("memory"));
     assert_eq!(importing.next(), None, "this module imports `memory`");
+}
+
+#[test]
+fn rules_have_no_async_code_mutex_clock_or_io() {
+    let allowed = ["backend", "formatting", "rules", "validation_error"].map(ToOwned::to_owned).into();
+    let imports = &imports_of("redlock-core")["rules"];
+    assert!(imports.is_subset(&allowed), "{imports:?}");
+    let forbidden = [
+        "async ",
+        "Future",
+        "Mutex",
+        "RwLock",
+        "LazyLock",
+        "OnceLock",
+        "::now",
+        "elapsed(",
+        "Fn() -> Instant",
+        "FnOnce() -> Instant",
+        "LockBackend",
+        "fs::",
+        "io::",
+        "net::",
+        "env::",
+        "thread::",
+    ];
+    let files = sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../redlock-core/src/rules"));
+    for file in files
+        .iter()
+        .filter(|file| !file.to_str().unwrap().rsplit("/rules/").next().unwrap().contains("tests"))
+    {
+        let text = fs::read_to_string(file).unwrap();
+        let code = text.lines().take_while(|line| *line != "mod tests {");
+        for line in code.map(|line| line.split("//").next().unwrap_or_default()) {
+            assert!(!forbidden.iter().any(|word| line.contains(word)), "{}: {line}", file.display());
+        }
+    }
 }
 
 #[test]

@@ -6,9 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use redlock_redis_rs::{BackendErrorKind, admission::group_replies};
-
-use crate::servers::quorum;
+use redlock_redis_rs::{
+    BackendErrorKind,
+    admission::{group_replies, quorum},
+};
 
 /// Whether a quorum of the nodes can vote, or why not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use redlock_redis_rs::{
     BackendError, BackendErrorKind,
-    admission::{Admission, NewLock, Voter},
+    admission::{Admission, NewLock, Sighting, Voter},
     node::Answer,
 };
 
@@ -31,12 +31,13 @@ impl Eligibility {
         sent: Instant,
     ) -> Self {
         let (lifetime, now) = (voter.observe(answer, sent, Instant::now), Instant::now());
-        let no_vote = rules.check_new(answer, lifetime.as_deref(), lock, now, || now).err();
+        let sighting = Sighting { answer, lifetime: lifetime.as_deref(), sent: now, now };
+        let no_vote = voter.check_new(&rules, &sighting, lock).err();
         if no_vote.as_ref().is_none_or(|error| error.kind() != BackendErrorKind::Transient) {
             return Self { no_vote, ..Self::default() };
         }
         let until_max_ttl = rules.max_ttl.and_then(|max_ttl| max_ttl.checked_sub(answer.uptime.at_least()?));
-        let wait = until_max_ttl.max(lifetime.and_then(|lifetime| rules.wait(&lifetime, lock, now)));
+        let wait = until_max_ttl.max(lifetime.and_then(|lifetime| voter.wait(&rules, &lifetime, lock, now)));
         Self { no_vote, wait, unmet_max_ttl: until_max_ttl.and(rules.max_ttl) }
     }
 }

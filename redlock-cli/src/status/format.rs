@@ -1,16 +1,13 @@
 //! Formats the report of `redlock status` as text or as JSON.
 
-use redlock_redis_rs::{BackendError, KeyState, NodeOutcome};
+use redlock_redis_rs::{BackendError, KeyState, NodeOutcome, admission::quorum};
 use serde_json::{Value, json};
 
 use super::{
     node_report::{NodeReport, VoteStatus},
     report::{Report, ResourceReport, Verdict},
 };
-use crate::{
-    output::{describe_holder, readable},
-    servers::quorum,
-};
+use crate::output::{describe_holder, readable};
 
 impl Report {
     pub(super) fn text(&self) -> String {

@@ -8,7 +8,7 @@ use std::{
 
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, KeyState, LockBackend, RedisBackend, Resources,
-    admission::{LONGEST_WAIT, NewLock},
+    admission::{LONGEST_WAIT, NewLock, quorum},
 };
 
 use super::{
@@ -18,10 +18,7 @@ use super::{
 use crate::{
     command_line::arguments::{DEFAULT_TTL, Status},
     exit::{NO_QUORUM, REJECTED, SUCCESS, TAKEN, UNDECIDED, WARNED},
-    servers::{
-        eligibility::{Eligibility, observer},
-        quorum,
-    },
+    servers::eligibility::{Eligibility, observer},
 };
 
 /// The complete output of `redlock status`, including its exit code.

@@ -30,11 +30,6 @@ impl HoldLimits {
         Ok(settings.ttl(ttl).unwrap_or(capped_ttl))
     }
 
-    /// Returns `validity` or the maximum hold time, whichever is shorter.
-    pub(crate) fn cap_validity(self, validity: Duration) -> Duration {
-        self.max.map_or(validity, |max| validity.min(max))
-    }
-
     /// Returns the TTL to request from the nodes. The result is `ttl`, unless the lock needs a longer TTL to
     /// remain valid for the whole minimum hold.
     pub(crate) fn ttl_covering_min_hold(self, settings: &Settings, ttl: Ttl) -> Result<Ttl, InvalidRequest> {
@@ -76,11 +71,6 @@ pub(crate) struct HoldUntil {
 }
 
 impl HoldUntil {
-    /// Returns `valid_until` or the end of the maximum hold, whichever comes first.
-    pub(crate) fn cap_valid_until(&self, valid_until: Instant) -> Instant {
-        self.max.map_or(valid_until, |max| max.min(valid_until))
-    }
-
     /// Returns how much of each limit remains at `now`. A minimum hold that has passed becomes `None`, and a
     /// maximum hold that has passed becomes zero.
     pub(crate) fn remaining(&self, now: Instant) -> HoldLimits {
@@ -154,7 +144,6 @@ mod tests {
         assert_eq!(result, Err(InvalidRequest::MinHoldTooLong { min_hold, max_hold }));
     }
 
-    /// The test also checks that the lock's validity ends no later than the maximum hold time.
     #[test]
     fn minimum_and_maximum_hold_times_count_down_as_time_passes() {
         let start = IdleRuntime::default().now();
@@ -163,7 +152,5 @@ mod tests {
         assert_eq!(until.remaining(start + s(3)), HoldLimits { min: None, max: Some(s(2)) });
         assert_eq!(until.remaining(start + s(9)), HoldLimits { min: None, max: Some(s(0)) });
         assert_eq!(HoldLimits::default().starting_at(start), None);
-        assert_eq!(until.cap_valid_until(start + s(4)), start + s(4));
-        assert_eq!(until.cap_valid_until(start + s(6)), start + s(5));
     }
 }

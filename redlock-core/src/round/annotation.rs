@@ -11,13 +11,13 @@ use crate::{
         inspect::{Holder, KeyState},
         note::Note,
     },
-    error::{
-        Refusal,
-        reply::{NodeOutcome, NodeReply},
-    },
+    error::Refusal,
     resources::Resources,
     round::{best_effort, claim::Claim, inspection::Inspection, nodes::Nodes},
-    rules::quorum::quorum,
+    rules::{
+        quorum::quorum,
+        reply::{NodeOutcome, NodeReply},
+    },
     runtime::BoxFuture,
 };
 

@@ -2,8 +2,11 @@
 //! the attempt succeeds, the lock keeps the same claim and uses it for every extension and for the release.
 
 use crate::{
-    backend::note::Note, resources::Resources, restart_guard::length::NewLock,
-    round::cleanup::ledger::Ledger, rules::drift::Ttl, token::Token,
+    backend::note::Note,
+    resources::Resources,
+    round::cleanup::ledger::Ledger,
+    rules::{drift::Ttl, guard::length::NewLock},
+    token::Token,
 };
 
 /// The keys and the lock token of one attempt, with a record of the nodes that may hold those keys.

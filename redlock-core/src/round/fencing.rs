@@ -30,8 +30,7 @@ impl AcquireRound {
     /// `Failed`.
     pub(super) async fn make_fence(&mut self, valid_until: Instant) {
         let end = self.bounds.deadline.map_or(valid_until, |deadline| deadline.min(valid_until));
-        // Only grants that count as votes have a counter, because `Votes` clears the counter of any other
-        // grant.
+        // Only grants that count as votes have a counter, because the ballot clears any other counter.
         let counters: Vec<_> = self.votes.replies().iter().filter_map(|reply| reply.fence).collect();
         let mut next = after_grants(&counters, self.nodes.fence_quorum());
         // A raise is repeated when it finds a higher counter on another node. One raise for each node is
@@ -48,7 +47,7 @@ impl AcquireRound {
             // Replacing `fan_out` moves the unanswered acquire requests to the background. Each node receives
             // the raise after its acquire request.
             self.fan_out = self.nodes.raise_all(&self.claim, to, timeout);
-            let raised = self.collect_raise(valid_until, to).await;
+            let raised = self.collect_raise(to).await;
             self.nodes.telemetry().counters_raised(&self.claim.token, raised, self.votes.tally());
             next = match raised {
                 RaiseDecision::Done(fence) => Some(AfterGrants::Done(fence)),
@@ -62,13 +61,13 @@ impl AcquireRound {
     ///
     /// These replies replace the replies to the previous request in `votes`. The same rules decide which of
     /// them count, so a late reply or a reply from a node that may not vote is ignored.
-    async fn collect_raise(&mut self, deadline: Instant, to: NonZeroU64) -> RaiseDecision {
+    async fn collect_raise(&mut self, to: NonZeroU64) -> RaiseDecision {
         let Self { nodes, votes, fan_out, .. } = self;
-        votes.reset();
+        votes.ballot.reset();
         let mut raise = RaiseTally::new(to, nodes.len(), nodes.fence_quorum());
         loop {
             let counted = votes.replies().len();
-            let more = poll_fn(|cx| votes.poll_receive(fan_out, Some(deadline), cx)).await;
+            let more = poll_fn(|cx| votes.poll_receive(fan_out, cx)).await;
             votes.replies()[counted..].iter().for_each(|reply| raise.count(reply.fence));
             match raise.decision() {
                 RaiseDecision::Open if more => {}

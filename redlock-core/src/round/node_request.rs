@@ -2,8 +2,7 @@
 //!
 //! `NodeRequest` checks with the claim's ledger that the request may be sent, calls the backend, and resends
 //! after a broken connection or a failover. It then records the outcome in the ledger, in the node's health
-//! and in the telemetry. If the node may not vote, its grant reaches the round as a failure, and its refusal
-//! carries the reason.
+//! and in the telemetry. It does not decide whether the reply is a vote.
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -12,14 +11,14 @@ use std::{
 };
 
 use crate::{
-    backend::{Answer, BackendError},
-    error::reply::{NodeOutcome, NodeReply},
+    backend::BackendError,
     round::{
-        admission::Sent,
         node::{InFlightRequest, NodeEntry},
         request::{Action, BackendCall, Request},
         resend::Resends,
+        verdict::Sent,
     },
+    rules::reply::{NodeOutcome, NodeReply},
     telemetry::Moment,
 };
 
@@ -101,18 +100,17 @@ impl<'a> NodeRequest<'a> {
         {
             return self.poll(round_sent, cx);
         }
-        let admitted = started.judge(&mut reply, &facts, *sent, request, node);
-        // Record the grant in the ledger even if it does not count as a vote, because the keys must be
-        // released.
-        let mut finished = self.finish(reply);
-        if let Err(error) = admitted {
-            let reply = &mut finished.reply;
-            if let NodeOutcome::Granted = reply.outcome {
-                reply.outcome = NodeOutcome::Failed(error.clone());
+        match (&reply.outcome, started.resends.unanswered()) {
+            (NodeOutcome::NotHeld | NodeOutcome::Refused, Some(error))
+                if sent.may_have_removed_the_keys(request, node, &facts) =>
+            {
+                reply =
+                    node.failed(BackendError::new(error.kind(), GONE_AFTER_RECONNECTING).caused_by(error));
             }
-            reply.standing.no_vote = matches!(self.request.action, Action::Acquire(..)).then_some(error);
+            (NodeOutcome::Granted | NodeOutcome::Refused, _) => sent.admit(request, node, &mut reply, &facts),
+            _ => {}
         }
-        Poll::Ready(finished)
+        Poll::Ready(self.finish(reply))
     }
 
     /// Cancels the request because its timeout has expired or its runtime has gone, and reports the node as
@@ -147,36 +145,6 @@ impl<'a> NodeRequest<'a> {
         let was_interrupted = (needs_release || needs_shortening)
             && started.as_ref().is_some_and(|started| started.in_flight.origin.has_ended());
         Finished { reply, needs_release, was_interrupted }
-    }
-}
-
-impl Started<'_> {
-    /// Checks whether the backend's final `reply` counts as a vote. If the keys are gone, and an earlier
-    /// send of the same request may have removed them, this method replaces `reply` with a failure and
-    /// returns `Ok`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why the node cannot vote.
-    fn judge(
-        &self,
-        reply: &mut NodeReply,
-        facts: &Answer<()>,
-        sent: Sent,
-        request: &Request,
-        node: &NodeEntry,
-    ) -> Result<(), BackendError> {
-        match (&reply.outcome, self.resends.unanswered()) {
-            (NodeOutcome::NotHeld | NodeOutcome::Refused, Some(error))
-                if sent.may_have_removed_the_keys(request, node, facts) =>
-            {
-                *reply =
-                    node.failed(BackendError::new(error.kind(), GONE_AFTER_RECONNECTING).caused_by(error));
-                Ok(())
-            }
-            (NodeOutcome::Granted | NodeOutcome::Refused, _) => sent.admit(request, node, reply, facts),
-            _ => Ok(()),
-        }
     }
 }
 

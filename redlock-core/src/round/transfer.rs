@@ -47,8 +47,8 @@ async fn confirm_token_on_quorum(nodes: &Arc<Nodes>, claim: &Arc<Claim>) -> bool
     let ttl = claim.ledger.ttl();
     let (shortest, timeout) = (nodes.drift().ttl_for(Duration::ZERO, ttl), nodes.timeout(ttl));
     let mut fan_out = nodes.extend_all(claim, None, shortest, timeout);
-    let mut votes = Votes::new(nodes);
-    let has_quorum = votes.collect(&mut fan_out, None, Patience::Holder).await;
+    let mut votes = Votes::new(nodes, None);
+    let has_quorum = votes.collect(&mut fan_out, Patience::Holder).await;
     if !has_quorum && !votes.tally().no_quorum_holds() {
         // A node has failed, and a takeover may be in flight that needs the slow node. Let it finish.
         nodes.runtime().sleep(timeout).await;

@@ -1,10 +1,7 @@
 //! The fixed words that appear in event fields and metric labels, such as `acquire` or `no_quorum`. Events
 //! and metrics both take these words from the `Label` trait, so they use the same word for the same thing.
 
-use crate::{
-    backend::BackendErrorKind,
-    error::{Error, reply::NodeOutcome},
-};
+use crate::{backend::BackendErrorKind, error::Error, rules::reply::NodeOutcome};
 
 /// A value that telemetry reports as one of a small, fixed set of words.
 pub(crate) trait Label {

@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use crate::{
     acquire_params::AcquireParams,
     backend::inspect::HolderPrefix,
-    error::{FailedRound, reply::NodeOutcome},
+    error::FailedRound,
     queue::Ticket,
     resources::Resources,
     round::{best_effort::hold_back, nodes::Nodes},
-    rules::backoff::Holder,
+    rules::{backoff::Holder, reply::NodeOutcome},
     token::Token,
 };
 

@@ -10,10 +10,14 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 
 use crate::{
     backend::watch::Watch,
-    error::reply::{NodeOutcome, NodeReply},
     resources::Resources,
     round::nodes::Nodes,
-    rules::{backoff::Contention, drift::MAX_TTL, quorum::quorum},
+    rules::{
+        backoff::Contention,
+        drift::MAX_TTL,
+        quorum::quorum,
+        reply::{NodeOutcome, NodeReply},
+    },
 };
 
 /// Watches a set of resources. Each wait returns `false` as soon as too few nodes can send notifications to

@@ -5,14 +5,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redlock_redis_rs::{
     Error, KeepAlive, LockBackend, Note, Resources, Token, UnlockOutcome,
+    admission::quorum,
     node::{Annotate, Release},
 };
 
 use super::Supervisor;
-use crate::{
-    output::{readable, utc_timestamp},
-    servers::quorum,
-};
+use crate::output::{readable, utc_timestamp};
 
 impl Supervisor<'_> {
     /// Adds the job's exit code and end time to the note. With `--at-least`, the lock outlives the job, and

@@ -43,7 +43,10 @@ use std::{
     time::Instant,
 };
 
-use crate::{backend::BackendErrorKind, error::reply::NodeOutcome, rules::drift::Ttl};
+use crate::{
+    backend::BackendErrorKind,
+    rules::{drift::Ttl, reply::NodeOutcome},
+};
 
 /// The record of which nodes may hold the keys of one claim. Nodes are identified by their position.
 #[derive(Debug)]

@@ -212,8 +212,10 @@ mod tests {
     use super::*;
     use crate::{
         backend::BackendError,
-        error::reply::NodeOutcome,
-        rules::drift::{Drift, Ttl},
+        rules::{
+            drift::{Drift, Ttl},
+            reply::NodeOutcome,
+        },
     };
 
     /// Returns an endless series of releases with a TTL of 60 s, for the keys "0", "1", "2" and so on.

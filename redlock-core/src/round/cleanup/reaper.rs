@@ -14,7 +14,6 @@ use futures_util::future::join_all;
 
 use crate::{
     backend::BackendErrorKind,
-    error::reply::NodeOutcome,
     round::{
         claim::Claim,
         cleanup::queue::{PendingRelease, Queue},
@@ -22,6 +21,7 @@ use crate::{
         node_request::NodeRequest,
         request::{Action, Request},
     },
+    rules::reply::NodeOutcome,
     runtime::within,
 };
 

@@ -14,9 +14,12 @@ use std::{
 
 use crate::{
     backend::inspect::HolderPrefix,
-    error::{FailedRound, reply::NodeReply},
+    error::FailedRound,
     round::{AcquireRound, claim::Claim, fan_out::FanOut, nodes::Nodes},
-    rules::quorum::{FailureReason, Patience},
+    rules::{
+        quorum::{FailureReason, Patience},
+        reply::NodeReply,
+    },
     token::Token,
 };
 
@@ -43,9 +46,9 @@ impl FailedAttempt {
     /// `start` is the time at which the attempt began.
     pub(crate) async fn explain(mut self, patience: Patience, start: Instant) -> (Rollback, FailedRound) {
         let Self { round: AcquireRound { nodes, claim, votes, fan_out, .. }, rollback, .. } = &mut self;
-        let deadline = start + nodes.drift().validity(claim.ledger.ttl());
+        votes.ballot.concede(start + nodes.drift().validity(claim.ledger.ttl()));
         {
-            let mut collecting = pin!(votes.collect(fan_out, Some(deadline), patience));
+            let mut collecting = pin!(votes.collect(fan_out, patience));
             poll_fn(|cx| {
                 let _ = rollback.fan_out.poll(cx, &mut rollback.replies);
                 collecting.as_mut().poll(cx)

@@ -12,7 +12,7 @@ use std::{
 use super::NodeEntry;
 use crate::{
     backend::{BackendError, BackendErrorKind},
-    error::reply::{NodeOutcome, NodeReply},
+    rules::reply::{NodeOutcome, NodeReply},
     runtime::Origin,
     settings::MIN_TIMEOUT,
 };

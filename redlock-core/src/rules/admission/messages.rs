@@ -5,10 +5,7 @@ use std::time::Duration;
 use super::Wait;
 use crate::{
     backend::{BackendError, BackendErrorKind, server::ServerRisk},
-    restart_guard::{
-        length::SHORT_WAIT,
-        rules::{Cause, Lifetime},
-    },
+    rules::guard::{Cause, Lifetime, length::SHORT_WAIT},
 };
 
 /// Returns the error for a server that denies or lacks `INFO`.

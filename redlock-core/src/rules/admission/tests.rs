@@ -1,7 +1,5 @@
 //! Tests which servers may vote under each option.
 
-use std::sync::Arc;
-
 use proptest::{collection::vec, prelude::*, sample::select, test_runner::RngSeed};
 
 use super::*;
@@ -11,10 +9,7 @@ use crate::{
         local_address::LocalAddress,
         server::{ServerRole, StartedFrom, Unpinned},
     },
-    restart_guard::{
-        rules::{Location, ServerHistory},
-        uptime::UptimeReading,
-    },
+    rules::guard::{ServerHistory, uptime::UptimeReading},
 };
 
 const MAX_TTL: Duration = Duration::from_secs(30);
@@ -41,20 +36,18 @@ fn safe() -> ServerInfo {
 
 #[test]
 fn uptime_is_checked_only_with_a_strict_option() {
-    let never = || -> Uptime { unreachable!("the uptime must not be read") };
     let all = Admission { unknown_uptime_votes: true, ..Admission::default() };
     for admission in [Admission::default(), all] {
         assert!(!admission.is_strict());
-        assert!(admission.check(never, None).is_ok());
+        assert!(admission.check(Uptime::Pending, None).is_ok());
     }
     assert!(with_restart_guard().is_strict() && with_safe_servers_only().is_strict());
 }
 
 #[test]
 fn server_votes_once_its_uptime_reaches_max_ttl() {
-    let check = |uptime| {
-        with_restart_guard().check(|| Uptime::AtLeast(uptime), None).map_err(|error| error.to_string())
-    };
+    let check =
+        |uptime| with_restart_guard().check(Uptime::AtLeast(uptime), None).map_err(|error| error.to_string());
     let too_recent = |ran: &str| {
         Err(format!(
             "temporary error: the server started only {ran} ago and may have lost earlier locks; it can \
@@ -74,8 +67,10 @@ fn server_votes_once_its_uptime_reaches_max_ttl() {
 fn server_under_the_guard_can_only_renew_a_vote_that_has_not_run_out() {
     let now = Instant::now();
     let votes = |admission: Admission, uptime| {
+        let answer = Answer::new((), None, Uptime::AtLeast(uptime));
+        let sighting = Sighting { answer: &answer, lifetime: None, sent: now, now };
         [None, Some(now), Some(now + Duration::from_nanos(1))]
-            .map(|vote_end| admission.check_held(|| Uptime::AtLeast(uptime), None, vote_end, now).is_ok())
+            .map(|vote_end| admission.check_held(&sighting, vote_end).is_ok())
     };
     assert_eq!(votes(with_restart_guard(), MAX_TTL - Duration::from_nanos(1)), [false, false, true]);
     assert_eq!(votes(with_restart_guard(), MAX_TTL), [true; 3]);
@@ -84,18 +79,18 @@ fn server_under_the_guard_can_only_renew_a_vote_that_has_not_run_out() {
 
 #[test]
 fn server_with_unknown_uptime_votes_only_if_explicitly_allowed() {
-    let error = with_restart_guard().check(|| UNAVAILABLE, None).unwrap_err();
+    let error = with_restart_guard().check(UNAVAILABLE, None).unwrap_err();
     assert_eq!(
         error.to_string(),
         "rejected: ask for it; `unknown_uptime_votes()` or the redlock command's \
          --unknown-uptime-votes lets the server vote anyway"
     );
     let opted_in = Admission { unknown_uptime_votes: true, ..with_restart_guard() };
-    assert!(opted_in.check(|| UNAVAILABLE, None).is_ok());
+    assert!(opted_in.check(UNAVAILABLE, None).is_ok());
     // The option covers only an uptime that can never be known. A node still cannot vote if its uptime is
     // temporarily unknown, or is known to be too short.
-    assert!(opted_in.check(|| Uptime::Pending, None).is_err());
-    assert!(opted_in.check(|| Uptime::AtLeast(Duration::ZERO), None).is_err());
+    assert!(opted_in.check(Uptime::Pending, None).is_err());
+    assert!(opted_in.check(Uptime::AtLeast(Duration::ZERO), None).is_err());
 }
 
 #[test]
@@ -105,7 +100,8 @@ fn evicting_server_cannot_vote_on_a_new_lock_unless_eviction_is_allowed() {
     let check = |admission: Admission| {
         let (answer, now) =
             (Answer::new((), Some(evicts.clone().into()), Uptime::AtLeast(MAX_TTL)), Instant::now());
-        let checked = admission.check_new(&answer, None, NewLock::plain(MAX_TTL), now, || now);
+        let sighting = Sighting { answer: &answer, lifetime: None, sent: now, now };
+        let checked = admission.check_new(&sighting, NewLock::plain(MAX_TTL), Location::Remote);
         checked.map_err(|error| error.kind())
     };
     let rejected = Err(BackendErrorKind::Rejected);
@@ -120,7 +116,7 @@ fn evicting_server_cannot_vote_on_a_new_lock_unless_eviction_is_allowed() {
 #[test]
 fn safe_servers_only_rejects_replicas_and_unknown_roles() {
     let check = |server| {
-        let checked = with_safe_servers_only().check(|| UNAVAILABLE, server);
+        let checked = with_safe_servers_only().check(UNAVAILABLE, server);
         checked.map_err(|error| (error.kind(), error.message().to_owned()))
     };
     let safe = safe();
@@ -137,8 +133,7 @@ fn safe_servers_only_rejects_replicas_and_unknown_roles() {
 fn safe_servers_only_reports_an_unanswered_probe_as_temporary() {
     use BackendErrorKind::{Rejected, Transient};
 
-    let check =
-        |uptime, server| with_safe_servers_only().check(|| uptime, server).map_err(|error| error.kind());
+    let check = |uptime, server| with_safe_servers_only().check(uptime, server).map_err(|error| error.kind());
     let (safe, without_role) = (safe(), ServerInfo::default());
     assert_eq!(check(Uptime::Pending, None), Err(Transient));
     assert_eq!(check(UNAVAILABLE, None), Err(Rejected));
@@ -150,8 +145,7 @@ fn safe_servers_only_reports_an_unanswered_probe_as_temporary() {
 fn strict_options_distrust_an_unpinned_node_whatever_it_reports() {
     let unpinned = ServerInfo { unpinned: Some(Unpinned::default()), ..safe() };
     for uptime in [Uptime::AtLeast(Duration::MAX), Uptime::AtLeast(Duration::ZERO), Uptime::Pending] {
-        let check =
-            |admission: Admission| admission.check(|| uptime, Some(&unpinned)).map_err(|it| it.kind());
+        let check = |admission: Admission| admission.check(uptime, Some(&unpinned)).map_err(|it| it.kind());
         let lenient = Admission { unknown_uptime_votes: true, ..with_restart_guard() };
         let (options, rejected) =
             ([with_restart_guard(), with_safe_servers_only(), lenient], Err(BackendErrorKind::Rejected));
@@ -162,10 +156,10 @@ fn strict_options_distrust_an_unpinned_node_whatever_it_reports() {
 #[test]
 fn server_without_persistence_counts_as_safe_if_recently_restarted_servers_cannot_vote() {
     let forgets = ServerInfo { is_persistent: Some(false), ..safe() };
-    assert!(with_safe_servers_only().check(|| Uptime::AtLeast(MAX_TTL), Some(&forgets)).is_err());
+    assert!(with_safe_servers_only().check(Uptime::AtLeast(MAX_TTL), Some(&forgets)).is_err());
     let both = Admission { safe_servers_only: true, ..with_restart_guard() };
-    assert!(both.check(|| Uptime::AtLeast(MAX_TTL), Some(&forgets)).is_ok());
-    assert!(both.check(|| Uptime::AtLeast(Duration::ZERO), Some(&forgets)).is_err());
+    assert!(both.check(Uptime::AtLeast(MAX_TTL), Some(&forgets)).is_ok());
+    assert!(both.check(Uptime::AtLeast(Duration::ZERO), Some(&forgets)).is_err());
 }
 
 /// Returns a server whose settings are safe in most cases, so that the strict options often admit it.
@@ -213,9 +207,12 @@ fn verdicts(
     let judge = |(pause, answer): &(u64, Answer<()>)| {
         now += Duration::from_secs(*pause);
         let reading = UptimeReading { uptime: answer.uptime.at_least(), sent: now };
-        let lifetime = history.record(answer.server.as_ref(), || Location::Local, reading, now);
-        let waits = lifetime.as_ref().is_some_and(|it| Admission::default().wait(it, lock, now).is_some());
-        (admission.check_new(answer, lifetime.as_deref(), lock, now, || now).is_ok(), waits)
+        let lifetime = history.record(answer.server.as_ref(), reading, now);
+        let waits = lifetime
+            .as_ref()
+            .is_some_and(|it| Admission::default().wait(it, lock, now, Location::Local).is_some());
+        let sighting = Sighting { answer, lifetime: lifetime.as_deref(), sent: now, now };
+        (admission.check_new(&sighting, lock, Location::Local).is_ok(), waits)
     };
     answers.iter().map(judge).collect()
 }

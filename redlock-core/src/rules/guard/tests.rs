@@ -1,6 +1,6 @@
 //! Tests which servers wait, and for how long.
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::LazyLock;
 
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 
@@ -43,8 +43,8 @@ fn wait(
     ttl: Duration,
     now: u64,
 ) -> Option<Duration> {
-    let lifetime = history.record(Some(server), || Location::Remote, reading(uptime, at(now)), at(now))?;
-    lifetime.gap.as_ref()?.wait(lifetime.length_of_wait(NewLock::plain(ttl)), at(now))
+    let lifetime = history.record(Some(server), reading(uptime, at(now)), at(now))?;
+    lifetime.gap.as_ref()?.wait(lifetime.length_of_wait(NewLock::plain(ttl)), at(now), Location::Remote)
 }
 
 /// Returns the history of a node whose first server started at 0 s and last replied at 100 s.
@@ -75,8 +75,7 @@ fn append_only_file_is_advised_only_if_it_ends_the_wait_and_erases_no_data() {
     let is_advised = |mut history: ServerHistory, started_from| {
         let server =
             ServerInfo { is_persistent: Some(false), started_from, ..(*server("b", Nothing)).clone() };
-        let lifetime =
-            history.record(Some(&server.into()), || Location::Remote, reading(Some(TTL), at(200)), at(200));
+        let lifetime = history.record(Some(&server.into()), reading(Some(TTL), at(200)), at(200));
         lifetime.unwrap().needs_append_only_file()
     };
     let data = [Some(Nothing), Some(Snapshot), None];
@@ -158,31 +157,22 @@ fn server_that_started_before_the_clients_clock_still_waits() {
     let uptime = Duration::from_secs(3);
     assert_eq!(now.checked_sub(uptime), None);
     for server in [server("a", Nothing), Arc::default()] {
-        let lifetime =
-            ServerHistory::new(3).record(Some(&server), || Location::Remote, reading(Some(uptime), now), now);
-        assert_eq!(lifetime.unwrap().gap.as_ref().unwrap().wait(TTL, now), Some(TTL - uptime));
+        let lifetime = ServerHistory::new(3).record(Some(&server), reading(Some(uptime), now), now);
+        assert_eq!(
+            lifetime.unwrap().gap.as_ref().unwrap().wait(TTL, now, Location::Remote),
+            Some(TTL - uptime)
+        );
     }
 }
 
 #[test]
-fn local_server_is_located_once_and_only_for_a_lock_whose_wait_exceeds_its_uptime() {
+fn new_local_server_waits_unless_its_location_shows_that_it_is_new() {
     let local_address = LocalAddress::tcp("localhost", 6379);
     let server = Arc::new(ServerInfo { local_address, ..(*server("a", Nothing)).clone() });
-    for (location, waits) in
-        [(Location::Local, false), (Location::LocalReplacement, true), (Location::Remote, true)]
-    {
-        let reads = Arc::new(AtomicU32::new(0));
-        let counter = reads.clone();
-        let locate = move || {
-            counter.fetch_add(1, Relaxed);
-            location
-        };
-        let lifetime =
-            ServerHistory::new(3).record(Some(&server), locate, reading(Some(TTL), at(10)), at(10)).unwrap();
-        let wait = |length| (lifetime.gap.as_ref().unwrap().wait(length, at(10)), reads.load(Relaxed));
-        assert_eq!(wait(TTL), (None, 0));
-        assert_eq!([wait(2 * TTL), wait(2 * TTL)], [(waits.then_some(TTL), 1); 2], "{location:?}");
-    }
+    let lifetime = ServerHistory::new(3).record(Some(&server), reading(Some(TTL), at(10)), at(10)).unwrap();
+    let wait = |location| lifetime.gap.as_ref().unwrap().wait(2 * TTL, at(10), location);
+    let locations = [Location::Local, Location::LocalReplacement, Location::Remote];
+    assert_eq!(locations.map(wait), [None, Some(TTL), Some(TTL)]);
 }
 
 #[test]

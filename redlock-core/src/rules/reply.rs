@@ -1,15 +1,13 @@
 //! Defines [`NodeReply`] and [`NodeOutcome`], which record how one node responded to one request.
 //!
-//! Users see these values in errors and in `Lock::replies`. The lock manager converts each outcome into a
-//! vote, and counts the votes to decide whether the request has a quorum.
+//! Users see these values in errors and in `Lock::replies`. `ballot.rs` decides which outcomes are votes.
 
 use std::{fmt, num::NonZeroU64, sync::Arc};
 
 use crate::{
-    backend::{AcquireReply, BackendError, BackendErrorKind, ReleaseReply, inspect::HolderPrefix},
+    backend::{AcquireReply, BackendError, ReleaseReply, inspect::HolderPrefix},
     formatting::{Excerpt, with_sources},
-    restart_guard::rules::Lifetime,
-    rules::quorum::Vote,
+    rules::guard::Lifetime,
 };
 
 /// One server's reply to an attempt to acquire, extend or release a lock.
@@ -42,12 +40,10 @@ pub struct NodeReply {
 pub(crate) struct Standing {
     /// The server process that replied, if the backend identifies it.
     pub(crate) lifetime: Option<Arc<Lifetime>>,
-    /// Why the node may not vote, if it has granted or refused a new lock.
-    pub(crate) no_vote: Option<BackendError>,
+    /// Whether the server may vote, or `None` if no rule of admission has been applied to the reply.
+    pub(crate) verdict: Option<Result<(), BackendError>>,
     /// Whether the request needed the client's own keys, as an extension or a transfer does.
     pub(crate) needed_own_keys: bool,
-    /// Whether the node has refused an extension, and is known to have a vote on a new lock.
-    pub(crate) accepts_new_keys: bool,
 }
 
 impl NodeReply {
@@ -64,15 +60,6 @@ impl NodeReply {
     /// Describes the outcome in a message.
     pub(crate) fn text(&self) -> String {
         self.outcome.describe(self.standing.needed_own_keys)
-    }
-
-    /// Returns the vote that this reply counts as, or `None` if the node has neither replied nor failed yet.
-    pub(crate) fn vote(&self) -> Option<Vote> {
-        match &self.standing.no_vote {
-            Some(reason) if reason.kind() == BackendErrorKind::Rejected => Some(Vote::Rejected),
-            Some(_) => Some(Vote::Guarded),
-            None => self.outcome.vote(),
-        }
     }
 }
 
@@ -137,18 +124,6 @@ impl NodeOutcome {
             _ => self.to_string(),
         }
     }
-
-    /// Returns the vote that this outcome counts as, or `None` if the node has neither replied nor failed
-    /// yet.
-    pub(crate) fn vote(&self) -> Option<Vote> {
-        match self {
-            Self::Granted | Self::Removed => Some(Vote::Yes),
-            Self::Refused | Self::NotHeld => Some(Vote::No),
-            Self::Failed(error) if error.kind() == BackendErrorKind::Rejected => Some(Vote::Rejected),
-            Self::Failed(_) | Self::Late => Some(Vote::Failed),
-            Self::Pending => None,
-        }
-    }
 }
 
 impl From<AcquireReply> for NodeOutcome {
@@ -171,13 +146,14 @@ impl From<ReleaseReply> for NodeOutcome {
 
 /// Returns the highest number of nodes that may vote and whose refusals name the same holder.
 pub(crate) fn most_refusals_by_one_holder(replies: &[NodeReply]) -> usize {
-    let holders = || replies.iter().filter(|it| it.standing.no_vote.is_none()).filter_map(|it| it.holder);
+    let holders = || replies.iter().filter(|it| it.no_vote().is_none()).filter_map(|it| it.holder);
     holders().map(|holder| holders().filter(|other| *other == holder).count()).max().unwrap_or(0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::BackendErrorKind;
 
     #[test]
     fn failed_reply_prints_the_node_and_the_error_sources() {
@@ -190,23 +166,5 @@ mod tests {
         let text = "no usable reply: connection failed: refused (os error 111)";
         assert_eq!(reply(None).to_string(), format!("node 1: {text}"));
         assert_eq!(reply(Some("redis-2")).to_string(), format!("redis-2: {text}"));
-    }
-
-    #[test]
-    fn every_outcome_except_pending_maps_to_a_vote() {
-        let failed = |kind| NodeOutcome::Failed(BackendError::new(kind, "test"));
-        for (outcome, vote) in [
-            (NodeOutcome::Granted, Some(Vote::Yes)),
-            (NodeOutcome::Removed, Some(Vote::Yes)),
-            (NodeOutcome::Refused, Some(Vote::No)),
-            (NodeOutcome::NotHeld, Some(Vote::No)),
-            (failed(BackendErrorKind::Indeterminate), Some(Vote::Failed)),
-            (failed(BackendErrorKind::Transient), Some(Vote::Failed)),
-            (NodeOutcome::Late, Some(Vote::Failed)),
-            (failed(BackendErrorKind::Rejected), Some(Vote::Rejected)),
-            (NodeOutcome::Pending, None),
-        ] {
-            assert_eq!(outcome.vote(), vote, "{outcome}");
-        }
     }
 }

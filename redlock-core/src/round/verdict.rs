@@ -1,22 +1,21 @@
-//! Applies the admission rules, such as the restart guard, to one node's reply.
+//! Attaches a verdict to one node's reply, which says whether the node may vote.
 //!
-//! `rules/admission.rs` makes the decision from the facts in the node's answer, and this module records the
-//! vote. Each reply is judged on arrival, because a round ignores the replies after its quorum and would miss
-//! the vote of a slow node.
-//!
-//! A refusal from a server that may not vote does not show a holder, because the keys can belong to a
-//! competitor's failing attempt.
+//! `rules/admission.rs` reaches the verdict from the facts in the node's answer, and the round's ballot
+//! applies it. Each reply gets its verdict on arrival, because the strict options must also know the votes of
+//! stragglers, which no ballot sees.
 
 use std::time::Instant;
 
 use crate::{
     backend::{Answer, BackendError},
-    error::reply::{NodeOutcome, NodeReply},
     round::{
         node::NodeEntry,
         request::{Action, Request},
     },
-    rules::admission::uptime_when_sent,
+    rules::{
+        admission::Sighting,
+        reply::{NodeOutcome, NodeReply},
+    },
 };
 
 /// When a request was first sent.
@@ -24,48 +23,52 @@ use crate::{
 pub(super) struct Sent(pub(super) Instant);
 
 impl Sent {
-    /// Adds the identity of the server to its `reply`, checks whether the reply counts as a vote, and records
-    /// the vote if so. `facts` came with the reply.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why the node cannot vote.
+    /// Adds the identity of the server and its verdict to a grant or a refusal, and records a grant in the
+    /// ledger. `answer` has the facts that came with the reply. The reply's outcome does not change.
     pub(super) fn admit(
         self,
         request: &Request,
         node: &NodeEntry,
         reply: &mut NodeReply,
-        facts: &Answer<()>,
-    ) -> Result<(), BackendError> {
+        answer: &Answer<()>,
+    ) {
         let (Self(sent), settings, ledger) = (self, &node.settings, &request.claim.ledger);
-        let (admission, server) = (&settings.admission, facts.server.as_deref());
-        let uptime = || uptime_when_sent(facts.uptime, sent, settings.now());
-        let (lifetime, is_grant) =
-            (node.identify(facts, sent), matches!(reply.outcome, NodeOutcome::Granted));
+        let (admission, is_grant) = (&settings.admission, matches!(reply.outcome, NodeOutcome::Granted));
+        let lifetime = node.identify(answer, sent);
         if is_grant {
             ledger.record_process(node.position, lifetime.as_ref().and_then(|lifetime| lifetime.number));
         }
-        reply.standing.lifetime = lifetime;
-        let lifetime = reply.standing.lifetime.as_deref();
-        let check_new = || admission.check_new(facts, lifetime, request.claim.lock, sent, || settings.now());
-        match request.action {
-            Action::Acquire(..) => report(node, facts, sent, check_new())?,
-            Action::Raise(_) if is_grant => report(node, facts, sent, check_new())?,
-            Action::Extend(..) if !is_grant => reply.standing.accepts_new_keys = check_new().is_ok(),
-            // A takeover has a new lock token and an empty ledger, so it has no vote to renew.
-            Action::Extend(..) | Action::Replace(..) if is_grant && admission.is_strict() => {
-                admission.check_held(uptime, server, ledger.vote_end(node.position), settings.now())?;
+        // Only the strict options need the clock and the earlier votes.
+        let (now, vote_end) = if admission.is_strict() {
+            (settings.now(), ledger.vote_end(node.position))
+        } else {
+            (sent, None)
+        };
+        let sighting = Sighting { answer, lifetime: lifetime.as_deref(), sent, now };
+        let check_new = || node.voter.check_new(admission, &sighting, request.claim.lock);
+        let verdict = match (&request.action, is_grant) {
+            (Action::Acquire(..), _) | (Action::Raise(_), true) => {
+                Some(report(node, answer, sent, check_new()))
             }
-            _ => {}
-        }
-        // A restore is not a vote, because a node that already has the keys grants it without extending them.
+            // This verdict decides whether a failed extension may write the keys to the node.
+            (Action::Extend(..), false) => Some(check_new()),
+            // A takeover has a new lock token and an empty ledger, so it has no vote to renew.
+            (Action::Extend(..) | Action::Replace(..), true) => {
+                Some(admission.check_held(&sighting, vote_end))
+            }
+            (Action::Shorten(_), true) => Some(Ok(())),
+            // A restore is not a vote, because a node that already has the keys grants it without extending
+            // them.
+            _ => None,
+        };
         if let Action::Acquire(ttl, _) | Action::Extend(ttl, _) | Action::Replace(_, ttl) = request.action
             && is_grant
             && admission.is_strict()
+            && let Some(Ok(())) = verdict
         {
             ledger.record_vote(node.position, sent + settings.drift.validity(ttl));
         }
-        Ok(())
+        (reply.standing.lifetime, reply.standing.verdict) = (lifetime, verdict);
     }
 
     /// Returns whether the first try of a resent request may be the reason why the keys are missing.

@@ -2,7 +2,7 @@
 //!
 //! After a server starts, its grant of a new lock is not a vote until that lock's TTL has passed. The rule
 //! needs no evidence of a restart, because a crash can leave none. [`Facts::cause_of_wait`] has the
-//! exceptions, and `length.rs` limits the length of the wait.
+//! exceptions, and `guard/length.rs` limits the length of the wait.
 //!
 //! Suppose that two clients hold a lock whose TTL is within that limit. Their majorities share a server,
 //! which had the first holder's key less than one TTL ago, and then granted the lock again. That server has
@@ -12,15 +12,18 @@
 //! ignoring a server that does have the keys would lose intact locks.
 
 use std::{
-    sync::{Arc, LazyLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use super::{
+use self::{
     length::{LONGEST_WAIT, NewLock},
     uptime::UptimeReading,
 };
 use crate::backend::server::{ServerInfo, StartedFrom};
+
+pub(crate) mod length;
+pub(crate) mod uptime;
 
 /// The facts that decide whether a server waits.
 #[derive(Clone, Copy, Debug)]
@@ -102,7 +105,7 @@ struct KnownProcess {
 
 impl KnownProcess {
     /// Returns whether this process has sent the reply in which `server` reported the `next` uptime.
-    fn has_sent(&mut self, server: &ServerInfo, next: UptimeReading, now: impl FnOnce() -> Instant) -> bool {
+    fn has_sent(&mut self, server: &ServerInfo, next: UptimeReading, now: Instant) -> bool {
         if self.lifetime.server.id != server.id {
             return false;
         }
@@ -131,12 +134,9 @@ pub(crate) struct Gap {
     pub(crate) cause: Cause,
     /// Whether the server would not wait if it had been started with an append-only file.
     is_avoidable: bool,
-    /// For a local server that may be new, whether it must wait after all. Finding that out blocks the
-    /// thread, so it happens only once a lock would have to wait.
-    applies: Option<Arc<LazyAnswer>>,
+    /// The facts about a server that has a local address. Its location decides whether it waits after all.
+    local: Option<Facts>,
 }
-
-type LazyAnswer = LazyLock<bool, Box<dyn FnOnce() -> bool + Send>>;
 
 impl ServerHistory {
     /// Creates the history for one node of a lock manager that has `node_count` nodes.
@@ -148,44 +148,40 @@ impl ServerHistory {
         self.last_reply.is_some()
     }
 
-    /// Records a reply from `server`, if the same process sent the previous reply. Returns `None` otherwise.
-    pub(crate) fn recognize(
-        &mut self,
-        server: &ServerInfo,
-        reading: UptimeReading,
-        now: impl FnOnce() -> Instant,
-    ) -> Option<Arc<Lifetime>> {
-        let latest = self.known.last_mut()?;
-        if !latest.has_sent(server, reading, now) {
-            return None;
-        }
+    /// Records a reply from `server`, if the process that sent the previous reply has certainly sent this one
+    /// too. Returns `None`, and records nothing, in any other case.
+    pub(crate) fn recognize(&mut self, server: &ServerInfo, reading: UptimeReading) -> Option<Arc<Lifetime>> {
+        let latest = self.known.last_mut().filter(|latest| latest.lifetime.server.id == server.id)?;
+        latest
+            .reading
+            .as_mut()
+            .filter(|previous| !previous.falls_to(reading))?
+            .advance(reading, reading.sent);
         latest.newest_connection = latest.newest_connection.max(server.connection);
         self.last_reply = self.last_reply.max(Some(reading.sent));
         Some(latest.lifetime.clone())
     }
 
-    /// Records a reply from `server`, which has at least the uptime of `reading` at `now`. For a server with
-    /// a local address, `locate` is called later if the server's wait depends on the result.
+    /// Records a reply from `server`, which has at least the uptime of `reading` at `now`.
     ///
     /// A server without an ID is not remembered, so each of its replies is judged as a first reply. The
     /// result is `None` if such a server need not wait.
     pub(crate) fn record(
         &mut self,
         server: Option<&Arc<ServerInfo>>,
-        locate: impl FnOnce() -> Location + Send + 'static,
         reading: UptimeReading,
         now: Instant,
     ) -> Option<Arc<Lifetime>> {
         let Some(server) = server.filter(|server| server.id.is_some()) else {
             let uptime = reading.uptime.filter(|uptime| *uptime < LONGEST_WAIT)?;
             let server = server.cloned().unwrap_or_default();
-            let gap = self.gap(&server, locate, None, uptime, now)?;
+            let gap = self.gap(&server, None, uptime, now)?;
             return Some(Arc::new(Lifetime { server, number: None, gap: Some(gap) }));
         };
-        if let Some(latest) = self.recognize(server, reading, || now) {
+        let position = self.known.iter_mut().position(|known| known.has_sent(server, reading, now));
+        if let Some(latest) = self.recognize(server, reading) {
             return Some(latest);
         }
-        let position = self.known.iter_mut().position(|known| known.has_sent(server, reading, || now));
         // A server that returns has kept its keys, unless it has been promoted since it was last in use,
         // which takes a new connection. If every return counted as a failover, two connections to different
         // servers would stop all locking.
@@ -195,7 +191,7 @@ impl ServerHistory {
         };
         let known = position.map(|position| self.known.remove(position)).filter(has_kept_keys);
         let known = known.unwrap_or_else(|| KnownProcess {
-            lifetime: Arc::new(self.new_lifetime(server, locate, reading.uptime, now)),
+            lifetime: Arc::new(self.new_lifetime(server, reading.uptime, now)),
             newest_connection: None,
             reading: Some(reading),
         });
@@ -203,21 +199,15 @@ impl ServerHistory {
             self.known.remove(0);
         }
         self.known.push(known);
-        self.recognize(server, reading, || now)
+        self.recognize(server, reading)
     }
 
-    fn new_lifetime(
-        &mut self,
-        server: &Arc<ServerInfo>,
-        locate: impl FnOnce() -> Location + Send + 'static,
-        uptime: Option<Duration>,
-        now: Instant,
-    ) -> Lifetime {
+    fn new_lifetime(&mut self, server: &Arc<ServerInfo>, uptime: Option<Duration>, now: Instant) -> Lifetime {
         // If the uptime is unknown, treat a replacement as just started. Treating a first server that way
         // would make every new process wait.
         let uptime = uptime.or(self.last_reply.map(|_| Duration::ZERO));
         let silence = self.last_reply.map(|last_reply| now.saturating_duration_since(last_reply));
-        let own = uptime.and_then(|uptime| self.gap(server, locate, silence, uptime, now));
+        let own = uptime.and_then(|uptime| self.gap(server, silence, uptime, now));
         // An append-only file cannot bring back the locks that the previous process had already forgotten.
         let gap = match (own, self.known.last().and_then(|previous| previous.lifetime.gap.clone())) {
             (Some(own), Some(previous)) => Some(Gap { age: own.age.min(previous.age_at(now)), ..own }),
@@ -232,7 +222,6 @@ impl ServerHistory {
     fn gap(
         &self,
         server: &ServerInfo,
-        locate: impl FnOnce() -> Location + Send + 'static,
         silence: Option<Duration>,
         uptime: Duration,
         now: Instant,
@@ -245,17 +234,20 @@ impl ServerHistory {
             is_only_server: self.is_only_server && server.stands_alone(),
             has_append_only_file: server.is_persistent == Some(true) && !server.may_have_late_file,
         };
-        let is_local = server.local_address.is_some();
-        let facts = remote.at(if is_local { Location::LocalReplacement } else { Location::Remote });
+        // Assume the worst location that is possible. `Gap::wait` applies the real location.
+        let facts = remote.at(match (server.local_address, &server.id) {
+            (None, _) => Location::Remote,
+            // Without an ID, other clients cannot tell that the server has been replaced.
+            (Some(_), None) => Location::Local,
+            (Some(_), Some(_)) => Location::LocalReplacement,
+        });
         let cause = facts.cause_of_wait()?;
-        let may_be_new = is_local && remote.at(Location::Local).cause_of_wait().is_none();
-        let must_wait = move || remote.at(locate()).cause_of_wait().is_some();
         Some(Gap {
             seen: now,
             age: if cause == Cause::Failover { silence? } else { uptime },
             cause,
             is_avoidable: Facts { has_append_only_file: true, ..facts }.cause_of_wait().is_none(),
-            applies: may_be_new.then(|| Arc::new(LazyAnswer::new(Box::new(must_wait)))),
+            local: facts.is_local.then_some(remote),
         })
     }
 }
@@ -288,10 +280,11 @@ impl Lifetime {
 
 impl Gap {
     /// Returns how much of a wait of this `length` is left at `sent`. Returns `None` if the server's grant of
-    /// a request that was sent at that time is a vote.
-    pub(crate) fn wait(&self, length: Duration, sent: Instant) -> Option<Duration> {
+    /// a request that was sent at that time is a vote. `location` matters only for a local address.
+    pub(crate) fn wait(&self, length: Duration, sent: Instant, location: Location) -> Option<Duration> {
         let left = (self.seen + length).checked_duration_since(sent)?.checked_sub(self.age)?;
-        (!left.is_zero() && self.applies.as_deref().is_none_or(|applies| **applies)).then(|| left.min(length))
+        let is_exempt = self.local.is_some_and(|facts| facts.at(location).cause_of_wait().is_none());
+        (!left.is_zero() && !is_exempt).then(|| left.min(length))
     }
 
     fn age_at(&self, now: Instant) -> Duration {

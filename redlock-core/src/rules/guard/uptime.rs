@@ -1,9 +1,6 @@
 //! Notices from a server's uptime that the server has restarted, even if it has kept its ID.
 
-use std::{
-    mem,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 /// The uptime that a server reported in its latest reply.
 #[derive(Clone, Copy, Debug)]
@@ -19,16 +16,20 @@ impl UptimeReading {
     /// late reply to an earlier request is ignored.
     ///
     /// A clock that steps back lowers the uptime too. A fall therefore shows a restart only if the server
-    /// seems to have started after its previous reply. This method calls `now` only after a fall.
-    pub fn advance(&mut self, next: Self, now: impl FnOnce() -> Instant) -> bool {
-        if next.sent < self.sent {
-            return false;
+    /// seems at `now` to have started after its previous reply.
+    pub fn advance(&mut self, next: Self, now: Instant) -> bool {
+        let has_restarted =
+            self.falls_to(next) && next.uptime < Some(now.saturating_duration_since(self.sent));
+        if next.sent >= self.sent {
+            *self = next;
         }
-        let previous = mem::replace(self, next);
-        next.uptime.zip(previous.uptime).is_some_and(|(uptime, before)| {
-            uptime < before.saturating_sub(UPTIME_ERROR)
-                && uptime < now().saturating_duration_since(previous.sent)
-        })
+        has_restarted
+    }
+
+    /// Returns whether `next` is a later reading whose uptime is lower by more than the uptime's error.
+    pub(super) fn falls_to(self, next: Self) -> bool {
+        let is_lower = |(uptime, before): (_, Duration)| uptime < before.saturating_sub(UPTIME_ERROR);
+        next.uptime.zip(self.uptime).is_some_and(is_lower) && next.sent >= self.sent
     }
 }
 
@@ -52,7 +53,7 @@ mod tests {
             ("a late reply", reading(Some(0), 99), false),
         ] {
             assert_eq!(
-                reading(Some(10), 100).advance(next, || next.sent.max(start + s(101))),
+                reading(Some(10), 100).advance(next, next.sent.max(start + s(101))),
                 expected,
                 "{case}"
             );
