@@ -1,11 +1,9 @@
 //! Caches the reports of the servers behind a Cluster or a caller-managed connection, by each server's ID.
 //!
 //! A server's full report is expensive to compute. A request can carry a [`Question`], which makes its script
-//! append the report unless the cached report is fresh. That script is twice as long, so a request carries it
-//! only if no server has been used recently, or if the report of such a server is due. Only a few requests
-//! carry a question at a time, so that a burst stays cheap. The other requests use the cached report, even if
-//! it is no longer fresh. If there is none, they share one separate probe. `stamps.rs` sends the questions
-//! and the probes.
+//! append the report unless the cached report is fresh. Only a few requests carry a question at a time, so
+//! that a burst stays cheap. The other requests use the cached report, even if it is no longer fresh. If
+//! there is none, they share one separate probe. `stamps.rs` sends the questions and the probes.
 
 use std::{
     collections::HashMap,
@@ -23,7 +21,7 @@ use redlock_core::{
 };
 
 use crate::{
-    client::Access,
+    client::{Access, LeadsTo},
     info::Report,
     known_server::{PROBE_INTERVAL, now},
 };
@@ -87,11 +85,14 @@ impl ReportCache {
 
     /// Returns a question for a request that starts at `now`, unless enough questions are in flight or the
     /// request's server is expected to have a fresh report.
-    pub(crate) fn question(&self, now: Instant) -> Option<Question<'_>> {
+    pub(crate) fn question(&self, leads_to: LeadsTo, now: Instant) -> Option<Question<'_>> {
         let mut state = self.state();
         let recent = || state.servers.iter().filter(|(_, server)| server.is_recent(now));
         let fresh = || recent().filter(|(_, server)| server.details(PROBE_INTERVAL, now).is_some());
-        if state.questions == MAX_QUESTIONS || fresh().count() == recent().count().max(1) {
+        // In a Cluster, the request's keys may be on a shard without a report. A question doubles the
+        // request's length, but a separate probe would make a call to a distant shard miss its timeout.
+        let expects_fresh = || leads_to != LeadsTo::Cluster && fresh().count() == recent().count().max(1);
+        if state.questions == MAX_QUESTIONS || expects_fresh() {
             return None;
         }
         let mut list = String::new();
@@ -209,7 +210,7 @@ mod tests {
     #[test]
     fn single_server_is_asked_only_when_its_report_is_due() {
         let (reports, start) = (ReportCache::new(Arc::default()), now());
-        let asks = |at| reports.question(at).is_some();
+        let asks = |at| reports.question(LeadsTo::Unknown, at).is_some();
         assert!(asks(start));
         record(&reports, "a", 100, start);
         let times = [start + PROBE_INTERVAL / 2, start + PROBE_INTERVAL, start + MAX_AGE];
@@ -218,21 +219,22 @@ mod tests {
     }
 
     #[test]
-    fn shard_that_has_not_been_used_recently_causes_no_question() {
+    fn server_that_has_not_been_used_recently_causes_no_question() {
         let (reports, start) = (ReportCache::new(Arc::default()), now());
         record(&reports, "idle", 100, start);
         record(&reports, "busy", 100, start);
         record(&reports, "busy", 159, start + s(59));
-        assert_eq!([59, 60].map(|at| reports.question(start + s(at)).is_some()), [true, false]);
+        assert_eq!(
+            [59, 60].map(|at| reports.question(LeadsTo::Unknown, start + s(at)).is_some()),
+            [true, false]
+        );
     }
 
-    /// A shard whose separate probe has failed is asked with the next requests.
     #[test]
-    fn few_requests_ask_for_a_missing_report_at_a_time_and_they_list_the_fresh_shards() {
+    fn few_requests_to_a_cluster_ask_at_a_time_and_they_list_the_fresh_shards() {
         let (reports, start) = (ReportCache::new(Arc::default()), now());
         record(&reports, "0123456789", 100, start);
-        record_use(&reports, "unknown", 100, start);
-        let ask = || reports.question(start);
+        let ask = || reports.question(LeadsTo::Cluster, start);
         let questions: Vec<_> = (0..100).map_while(|_| ask()).collect();
         assert_eq!((questions.len(), &*questions[0].fresh), (MAX_QUESTIONS, "<01234567>"));
         drop(questions);

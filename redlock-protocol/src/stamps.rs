@@ -2,8 +2,8 @@
 //!
 //! Such a connection can lead to any server at any time. The script that requests a new lock therefore also
 //! returns a *stamp*, which is its server's ID and uptime. The other facts come from the server's full
-//! report, which `reports.rs` caches, and which the same script appends when it is due. A call thus needs no
-//! background task, and a second round trip only for a server that it has not used recently.
+//! report, which `reports.rs` caches, and which the same script appends when it is due. A call thus needs
+//! neither a second round trip nor a background task.
 //!
 //! The lock manager gets no ID, because another shard must not look like a failover.
 
@@ -51,7 +51,7 @@ impl<C: ClientConnection> Call<'_, C> {
         parse: impl FnOnce(&Command<'_>, Value) -> Option<T> + Send,
     ) -> Result<Answer<T>, BackendError> {
         let (reports, sent) = (&self.link.reports, self.deadline.start);
-        let question = reports.question(sent);
+        let question = reports.question(self.link.leads_to, sent);
         let Some(mut stamped) = command.stamped(question.as_ref().map(|question| &*question.fresh)) else {
             // Without scripts, nothing can tell which server has replied.
             let reply = self.request(&mut { *command }, parse).await.1?;
@@ -121,21 +121,16 @@ fn record<C: ClientConnection>(link: &Link<C>, id: &[u8], report: &[u8], sent: I
 
 /// Asks the server that stores `keys` for its report.
 ///
-/// The probe bypasses the link, so that neither an error nor an odd reply can replace the connection. It is
-/// resent as often as a request, because a Cluster client can misroute both after a failover.
+/// The probe bypasses the link, so that neither an error nor an odd reply can replace the connection.
 async fn probe<C: ClientConnection>(link: Arc<Link<C>>, keys: Resources) {
-    for _ in 0..PROBE_TRIES {
-        let sent = now();
-        if let Some((_, mut connection, ())) = link.open_connection(sent, |_| Some(()))
-            && let Ok(reply) = connection.send(C::pack(&Command::stamped_report(&keys)), PROBE_TIMEOUT).await
-            && let Some((_, Stamp::Server { id, report: Some(report), .. })) = Stamp::split(reply)
-        {
-            return record(&link, &id, &report, sent);
-        }
+    let sent = now();
+    if let Some((_, mut connection, ())) = link.open_connection(sent, |_| Some(()))
+        && let Ok(reply) = connection.send(C::pack(&Command::stamped_report(&keys)), PROBE_TIMEOUT).await
+        && let Some((_, Stamp::Server { id, report: Some(report), .. })) = Stamp::split(reply)
+    {
+        record(&link, &id, &report, sent);
     }
 }
 
-/// How often the separate probe is sent at most.
-const PROBE_TRIES: usize = 3;
 /// How long a client library may keep the separate probe in its queue.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,11 +1,7 @@
 //! Tests the restart guard over a caller's connection and on a Cluster, where each reply can come from
 //! another server.
 
-use std::{
-    assert_matches,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{assert_matches, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use redlock_core::{Error, LockBackend, LockRequest, Redlock, RedlockBuilder, TokioRuntime};
@@ -111,21 +107,19 @@ async fn new_shard_of_a_cluster_waits_although_it_has_a_file(
     }
 }
 
+/// A second round trip would have to fit into the same node timeout, which a distant shard can miss.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn request_to_a_cluster_asks_for_no_report_while_the_reports_are_fresh(
+async fn first_lock_on_a_shard_takes_one_request(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
 ) {
-    let (cluster, proxies) = Cluster::start_behind_proxies(2, &["--cluster-node-timeout", "600000"]);
+    let cluster = Cluster::start_stable(2);
     assert_ne!(cluster.owner("a"), cluster.owner("b"));
-    let redlock = builder(adapter.open_cluster(&proxies[0].url())).build().unwrap();
-    let start = Instant::now();
-    for name in ["a", "b"].repeat(50) {
-        redlock.try_lock(name, TTL).await.unwrap().unlock().await.unwrap();
+    let redlock = builder(adapter.open_cluster(&cluster.servers[0].url())).build().unwrap();
+    for name in ["a", "b"] {
+        redlock.try_lock(name, TTL).await.unwrap().forget();
     }
-    let asked: usize = proxies.iter().map(|proxy| proxy.sent("maxmemory_policy")).sum();
-    // A report is due every 5 s, and one request to the other shard can ask in vain.
-    assert!((2..=4 * (1 + start.elapsed().as_secs() as usize / 5)).contains(&asked), "{asked}");
+    assert_eq!(cluster.servers[cluster.owner("b")].calls("eval"), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
