@@ -14,6 +14,11 @@ pub(crate) fn is_socket(word: &str) -> bool {
     word.split_once("://").is_some_and(|(scheme, path)| scheme.ends_with("unix") && path.starts_with('/'))
 }
 
+/// Returns whether `word` is a URL that leads to a primary through Sentinels.
+pub(crate) fn is_sentinel(word: &str) -> bool {
+    scheme_and_address(word).0.to_ascii_lowercase().ends_with("-sentinel")
+}
+
 /// Returns whether `word` has a number in place of a `host:port` address. The system would take that number
 /// for an IPv4 address.
 pub(crate) fn is_bare_number(word: &str) -> bool {
@@ -41,7 +46,12 @@ pub(crate) fn settings(url: &str) -> impl Iterator<Item = &'static str> {
     let uses_tls = ["rediss", "valkeys"].iter().any(|tls| scheme.eq_ignore_ascii_case(tls));
     let path = rest.split(['?', '#']).next().and_then(|rest| rest.split_once('/'));
     let has_database = path.is_some_and(|(_, database)| !database.trim_start_matches('0').is_empty());
-    let settings = [(uses_tls, "TLS"), (rest.contains('@'), "a login"), (has_database, DATABASE)];
+    let settings = [
+        (is_sentinel(url), "Sentinels"),
+        (uses_tls, "TLS"),
+        (rest.contains('@'), "a login"),
+        (has_database, DATABASE),
+    ];
     settings.into_iter().filter_map(|(is_set, name)| is_set.then_some(name))
 }
 

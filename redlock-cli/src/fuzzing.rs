@@ -84,7 +84,7 @@ pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Line, NotRun> {
 
 /// Creates the nodes from the `--node` values in `given`, or else from the `REDLOCK_NODES` value in `listed`.
 pub fn open_given(given: &[String], listed: &str) -> Result<Vec<RedisBackend>, Failure> {
-    servers::open_list(given, listed, |url| RedisBackend::open(url)).map_err(Into::into)
+    servers::open_list(given, listed, servers::open_url).map_err(Into::into)
 }
 
 pub const USAGE: u8 = exit::USAGE;

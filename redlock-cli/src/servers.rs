@@ -12,13 +12,17 @@ use redlock_redis_rs::{
 #[cfg(feature = "tls")]
 use crate::servers::tls::TlsFiles;
 use crate::{
-    address::{DATABASE, host_and_port, is_bare_number, is_socket, is_url, scheme_and_address, settings},
+    address::{
+        DATABASE, host_and_port, is_bare_number, is_sentinel, is_socket, is_url, scheme_and_address, settings,
+    },
     command_line::arguments,
     exit::{Failure, USAGE},
     output::Output,
+    servers::sentinel::SentinelUrl,
 };
 
 pub(crate) mod eligibility;
+mod sentinel;
 #[cfg(feature = "tls")]
 mod tls;
 
@@ -38,7 +42,15 @@ pub(crate) fn open(nodes: &arguments::Nodes, output: &Output) -> Result<Vec<Redi
     if let Some(files) = TlsFiles::load(nodes, output)? {
         return open_list(&nodes.urls, &env_value, |url| files.open(url));
     }
-    open_list(&nodes.urls, &env_value, |url| RedisBackend::open(url))
+    open_list(&nodes.urls, &env_value, open_url)
+}
+
+/// Creates the backend for one URL, without TLS options.
+pub(crate) fn open_url(url: &str) -> Result<RedisBackend, OpenError> {
+    if is_sentinel(url) {
+        return SentinelUrl::parse(url)?.open(|url| RedisBackend::open(url), |builder| builder);
+    }
+    RedisBackend::open(url)
 }
 
 /// Creates a backend with `open` for each address in the `--node` values. If there are no such values, the
@@ -66,8 +78,9 @@ pub(crate) fn open_list(
         ));
     }
     limits::check_nodes(urls.len())?;
-    let may_have_split_password = (node_options.is_empty() && env_value.contains('@'))
-        || node_options.iter().any(|value| value.contains('@') && value.contains(','));
+    let has_password = |text: &str| text.contains('@') || text.contains("sentinelPassword=");
+    let may_have_split_password = (node_options.is_empty() && has_password(env_value))
+        || node_options.iter().any(|value| has_password(value) && value.contains(','));
     let open_next = |(position, url): (usize, &&str)| {
         let may_continue_socket = !is_url(url) && urls[..position].last().is_some_and(|url| is_socket(url));
         let hint = match (may_have_split_password, may_continue_socket) {
@@ -86,6 +99,9 @@ pub(crate) fn open_list(
             return Err(invalid_entry(BARE_NUMBER_MESSAGE));
         }
         match open_one(url, &open) {
+            Err(OpenError::Url(InvalidUrl::SeveralServers | InvalidUrl::Unencoded)) if is_sentinel(url) => {
+                Err(Failure::new(USAGE, format!("{source}: entry {}: {SENTINEL_MESSAGE}", position + 1)))
+            }
             Err(OpenError::Url(InvalidUrl::SeveralServers)) => {
                 let message = format!("the entry contains several addresses; {how_to_separate}");
                 Err(Failure::new(USAGE, format!("{source}: entry {}: {message}", position + 1)))
@@ -121,6 +137,11 @@ fn check_bare_addresses(urls: &[&str]) -> Result<(), String> {
             |setting| settings(url).any(|own| own == setting) || setting == DATABASE && url.ends_with("/0");
         let missing = settings(other).find(|setting| !is_chosen(*setting));
         if let Some(setting) = missing.filter(|_| !(url.contains("://") && other.contains("://"))) {
+            if is_sentinel(other) {
+                return Err(format!(
+                    "entry {position} is not a whole URL, and entry {other_position} may have been cut short; {SENTINEL_MESSAGE}"
+                ));
+            }
             return Err(format!(
                 "entry {other_position} has {setting}, but entry {position} does not; write a whole URL for \
                  each server, as in rediss://:password@a/2,rediss://:password@b/2"
@@ -239,18 +260,22 @@ const SPACE_IN_SOCKET_MESSAGE: &str =
 const SOCKET_HINT: &str = "; in a socket path, commas and spaces must be percent-encoded (%2C, %20)";
 const QUOTED_MESSAGE: &str = "the address begins with a quotation mark; remove the quotes \
      (`docker --env-file` keeps them as part of the value)";
+const SENTINEL_MESSAGE: &str = "in a Sentinel URL, write each further Sentinel as &node=host:port, and \
+     percent-encode commas, spaces and any of /?#@:%&+ in a password (%2C, %20, ...)";
 /// The hint that is appended to an error if the node list appears to contain credentials.
 const ENCODING_HINT: &str =
     "; in a user name or password, commas, spaces and any of /?#@:% must be percent-encoded (%2C, %20, ...)";
 
 #[cfg(test)]
 mod tests {
+    use redlock_redis_rs::LockBackend as _;
+
     use super::*;
 
     /// Returns the error message for a `--node` value and a `REDLOCK_NODES` value. Opening does not connect.
     fn error(option: Option<&str>, env_value: &str) -> Option<String> {
         let options = Vec::from_iter(option.map(str::to_owned));
-        open_list(&options, env_value, |url| RedisBackend::open(url)).err().map(|failure| failure.message)
+        open_list(&options, env_value, open_url).err().map(|failure| failure.message)
     }
 
     #[test]
@@ -294,6 +319,47 @@ mod tests {
         ] {
             assert_eq!(error(None, list), None, "{list}");
         }
+    }
+
+    #[test]
+    fn sentinel_url_is_one_node_whose_name_has_no_password() {
+        for (url, name) in [
+            ("redis-sentinel://a?sentinelServiceName=main", "main@a:26379"),
+            ("Valkey-Sentinel://[::1]:1/?sentinelServiceName=m&sentinelPassword=", "m@[::1]:1"),
+            (
+                "redis-sentinel://u:secret@a:1/2?node=b:2&node=[::1]:3&sentinelServiceName=m&sentinelPassword=secret",
+                "m@a:1,b:2,[::1]:3/2",
+            ),
+        ] {
+            for (options, list) in [(vec![url.to_owned()], ""), (Vec::new(), url)] {
+                let nodes = open_list(&options, list, open_url).unwrap();
+                assert_eq!(nodes.iter().map(|node| node.name().unwrap()).collect::<Vec<_>>(), [name]);
+            }
+        }
+    }
+
+    #[test]
+    fn mistake_in_a_sentinel_url_is_named_without_a_password() {
+        for (rest, expected) in [
+            ("a:1?node=b:2", "a shell needs quotes around `&`"),
+            ("a:1?sentinelServiceName=", "lacks the service's name"),
+            ("a:1,b:2?sentinelServiceName=m", "&sentinelServiceName=NAME"),
+            ("a:1?sentinelServiceName=m&node=b:2,c:3", "&node=host:port"),
+            ("a:1?sentinelServiceName=m&node=b", "host:port"),
+            ("a:1?sentinelServiceName=m&node=b:2/secret", "host:port"),
+            ("a:1?sentinelServiceName=m&sentinelUsername=u", "no sentinelPassword"),
+            ("a:1?sentinelServiceName=m&sentinelPassword=secret@x", "percent-encode"),
+            ("a:1?sentinelServiceName=m&sentinelPassword=x&secret", "unknown parameter"),
+            ("0.0.0.0:1?sentinelServiceName=m", "use 127.0.0.1"),
+        ] {
+            let url = format!("redis-sentinel://:secret@{rest}");
+            for message in [error(Some(&url), ""), error(None, &url)].map(Option::unwrap_or_default) {
+                assert!(message.contains(expected) && !message.contains("secret"), "{rest}: {message}");
+            }
+        }
+        let message =
+            error(None, "redis-sentinel://a?sentinelServiceName=m&sentinelPassword=x,secret").unwrap();
+        assert!(message.contains("percent-encode commas") && !message.contains("secret"), "{message}");
     }
 
     #[test]

@@ -57,8 +57,8 @@ pub(crate) fn all_commands_denied(error: &BackendError) -> BackendError {
 
 const REQUIRED_COMMANDS_HINT: &str =
     "a lock needs EVAL; without it, single-resource locks need SET and either DELIFEQ or DELEX";
-const SENTINEL_HINT: &str = "this is a Sentinel: use its master's address or, in a Rust program, \
-     connect with `open_sentinel` or `redis-sentinel://`";
+const SENTINEL_HINT: &str = "this is a Sentinel: give the redlock command or redlock-fred a URL such as \
+     'redis-sentinel://a:26379?node=b:26379&sentinelServiceName=NAME', or use `open_sentinel` with redis-rs";
 /// Lowercase fragments of the error messages with which a server refuses a command or an option that it does
 /// not support.
 const UNSUPPORTED_COMMAND_TEXTS: [&str; 4] =

@@ -238,14 +238,7 @@ impl Connector {
                 return Ok(Connection::Cluster(OrderedConnection::new(connection), *location));
             }
             #[cfg(feature = "sentinel")]
-            Self::Sentinel(clients) => {
-                let client = clients();
-                let mut client = client.lock().await;
-                match client.async_get_client().await {
-                    Ok(client) => self.connect_to_server(&client).await,
-                    Err(error) => Err(error),
-                }
-            }
+            Self::Sentinel(clients) => return self.connect_to_primary(&mut *clients().lock().await).await,
         };
         connected.map_err(|error| self.classify_connect_error(error))
     }
@@ -257,6 +250,29 @@ impl Connector {
             location: Location::of(client.get_connection_info().addr()),
             is_from_sentinel: !matches!(self, Self::Server(_)),
         })
+    }
+
+    /// Opens a connection for lock requests to the primary that the Sentinels name. The error says whether
+    /// the Sentinels or the primary have failed.
+    #[cfg(feature = "sentinel")]
+    async fn connect_to_primary(
+        &self,
+        sentinels: &mut SentinelClient,
+    ) -> Result<Connection<LazyConnection>, BackendError> {
+        let error = match sentinels.async_get_client().await {
+            Ok(client) => {
+                let connected = self.connect_to_server(&client).await;
+                return connected.map_err(|error| classify(error).with_advice(PRIMARY_FAILED));
+            }
+            Err(error) if error.kind() == redis::ErrorKind::MasterNameNotFoundBySentinel => {
+                return Err(classify(error));
+            }
+            Err(error) => error,
+        };
+        // The lookup also asks the primary for its role, and its error does not say which server has failed.
+        let denies_lookup = error.to_string().contains("'sentinel");
+        let has_sentinel = !denies_lookup && sentinels.async_get_sentinel_client().await.is_ok();
+        Err(classify(error).with_advice(if has_sentinel { PRIMARY_FAILED } else { SENTINELS_FAILED }))
     }
 
     /// Opens a RESP3 connection for release notifications, which forwards the server's push messages to
@@ -318,6 +334,10 @@ fn config() -> AsyncConnectionConfig {
         .set_dns_resolver(ThreadResolver)
 }
 
+#[cfg(feature = "sentinel")]
+const PRIMARY_FAILED: &str = "a Sentinel answers, so check the primary, its login and its service name";
+#[cfg(feature = "sentinel")]
+const SENTINELS_FAILED: &str = "no Sentinel is usable, so check the Sentinels and their login";
 /// The number of commands that redis-rs can queue for a connection. The queue is large because a full queue
 /// loses the order: a later command can overtake a command that is waiting for space.
 const PIPELINE_BUFFER_SIZE: usize = 1 << 16;

@@ -30,6 +30,7 @@ mod cli {
     mod restart_guard;
     mod runs;
     mod secrets;
+    mod sentinel;
     mod sharing;
     mod signals;
     mod spreading;
@@ -37,6 +38,7 @@ mod cli {
     mod stopping;
     mod terminal;
     mod timeout;
+    mod wait_for_servers;
     mod watchdog;
 }
 

@@ -112,13 +112,26 @@ pub(crate) struct Run {
     #[arg(short, long, value_name = "TIME", value_parser = duration)]
     pub(crate) wait: Option<Duration>,
 
-    /// Give up if the lock is held. If too few servers reply, retry for up to 5s.
+    /// Give up if the lock is held. If too few servers can vote, retry for up to --wait-for-servers.
     ///
     /// If servers are unreachable, the holder's key may be visible on fewer than a majority of all servers.
     /// Giving up then takes a few seconds, because redlock must rule out that competing clients each got a
     /// minority.
     #[arg(short, long, conflicts_with = "wait")]
     pub(crate) no_wait: bool,
+
+    /// With --no-wait, retry for up to TIME while too few servers can vote [default: 5s, or half of
+    /// --at-least if that is shorter].
+    ///
+    /// A longer TIME lets a scheduled job outlast an outage, but prefers a repeated job to a missed one: the
+    /// job can run twice if a failover has lost the first machine's lock. TIME may be at most half of
+    /// --at-least. All machines must start within the other half, and TIME plus --at-least must be shorter
+    /// than the job's period.
+    ///
+    /// Without persistence or --max-ttl, TIME plus the lateness of the last machine must also stay below a
+    /// minute. Otherwise a finished job can run again after a server has crashed.
+    #[arg(long, value_name = "TIME", value_parser = duration, requires = "no_wait", conflicts_with = "wait")]
+    wait_for_servers: Option<Duration>,
 
     /// The lock's time to live [default: 30s, or --at-least if that is shorter].
     ///
@@ -283,6 +296,23 @@ impl Run {
         !self.no_wait && self.wait != Some(Duration::ZERO)
     }
 
+    /// Returns for how long a run that does not wait for a holder retries while no quorum is available.
+    ///
+    /// The limit of half of `--at-least` ends the retries before another machine's finished job gives up its
+    /// lock.
+    pub(crate) fn wait_for_servers(&self) -> Result<Duration, Failure> {
+        let limit = self.at_least.map_or(Duration::MAX, |least| least / 2);
+        match self.wait_for_servers {
+            _ if self.waits() => Ok(Duration::ZERO),
+            None => Ok(DEFAULT_WAIT_FOR_SERVERS.min(limit)),
+            Some(wait) if wait <= limit => Ok(wait),
+            Some(_) => Err(Failure::new(
+                USAGE,
+                "--wait-for-servers may be at most half of --at-least, because the job could otherwise run twice",
+            )),
+        }
+    }
+
     /// Returns whether this run needs only one of several locks, which is the case with `--any` and
     /// `--permits`.
     pub(crate) fn needs_only_one_lock(&self) -> bool {
@@ -402,11 +432,16 @@ impl Status {
 /// The nodes that are given, not those of the environment.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Nodes {
-    /// A server, as host:port or redis://host:port [default: the list in REDLOCK_NODES].
+    /// A server, as host:port, redis://host:port or a redis-sentinel:// URL [default: the list in REDLOCK_NODES].
     ///
     /// For several servers, separate them with commas or repeat the option. To keep passwords out of the
     /// process list, put the servers in the environment variable REDLOCK_NODES instead, separated by commas
     /// or spaces.
+    ///
+    /// A primary behind Sentinels counts as one server. Write its URL in quotes, as in
+    /// 'redis-sentinel://a:26379?node=b:26379&sentinelServiceName=main'. A login before the host is the
+    /// primary's, and the parameters sentinelUsername and sentinelPassword set the Sentinels' login. Use
+    /// rediss-sentinel:// for TLS. A failover can give a lock two holders.
     #[arg(long = "node", value_name = "URL", display_order = 0)]
     pub(crate) urls: Vec<String>,
 
@@ -511,6 +546,7 @@ fn timeout(text: &str) -> Result<Duration, &'static str> {
     }
 }
 
+const DEFAULT_WAIT_FOR_SERVERS: Duration = Duration::from_secs(5);
 const MAX_PERMITS: i64 = limits::MAX_KEYS as i64;
 pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
 /// The shortest TTL that the library accepts. The allowance for clock drift would use up a shorter TTL
@@ -555,6 +591,29 @@ mod tests {
             (&["--at-least", "10s", "--ttl", "3s"], 3),
         ] {
             assert_eq!(ttl(options), expected, "{options:?}");
+        }
+    }
+
+    #[test]
+    fn wait_for_servers_needs_no_wait_and_is_at_most_half_of_the_minimum_hold() {
+        let wait = |options: &str| match parse(
+            format!("redlock run {options} x -- ls").split(' ').map(OsString::from),
+        ) {
+            Ok(Action::Run(run)) => run.wait_for_servers().map(|wait| wait.as_millis()).map_err(|it| it.code),
+            Err(NotRun::Usage(failure)) => Err(failure.code),
+            other => panic!("{other:?}"),
+        };
+        for (options, expected) in [
+            ("-n", Ok(5_000)),
+            ("-w 0 --at-least 3s", Ok(1_500)),
+            ("-w 1s", Ok(0)),
+            ("-n --wait-for-servers 1h", Ok(3_600_000)),
+            ("-n --at-least 10s --wait-for-servers 5s", Ok(5_000)),
+            ("-n --at-least 10s --wait-for-servers 5001ms", Err(USAGE)),
+            ("--wait-for-servers 1s", Err(USAGE)),
+            ("-w 5s --wait-for-servers 1s", Err(USAGE)),
+        ] {
+            assert_eq!(wait(options), expected, "{options}");
         }
     }
 

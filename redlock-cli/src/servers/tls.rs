@@ -4,7 +4,7 @@
 //! Regular files are read again for every connection, so a long run picks up renewed certificates. If a
 //! reload fails, the connection uses the certificates and key that last loaded successfully. A file that is
 //! not regular, such as a pipe, is read only at startup, because a second read would find it empty or would
-//! block.
+//! block. A node that uses Sentinel keeps its first certificates, because redis-rs cannot replace them.
 
 use std::{
     fs::{self, File},
@@ -26,9 +26,11 @@ use rustls::{
 };
 
 use crate::{
+    address::is_sentinel,
     command_line::arguments::{Nodes, PEM_START},
     exit::{Failure, USAGE},
     output::Output,
+    servers::sentinel::SentinelUrl,
 };
 
 /// The certificate files, which all nodes share.
@@ -65,9 +67,20 @@ impl TlsFiles {
         Ok(Some(Arc::new(Self { regular_files, last_loaded, warning: Once::new(), output })))
     }
 
-    /// Creates a backend that reloads the regular files each time it connects.
+    /// Creates a backend that reloads the regular files each time it connects, unless it uses Sentinel.
     pub(crate) fn open(self: &Arc<Self>, url: &str) -> Result<RedisBackend, OpenError> {
-        let checked = RedisBackend::open_tls(url, certificates(&self.last_loaded()))?;
+        let loaded = || certificates(&self.last_loaded());
+        if is_sentinel(url) {
+            return SentinelUrl::parse(url)?.open(
+                |url| RedisBackend::open_tls(url, loaded()),
+                |builder| {
+                    builder
+                        .set_client_to_sentinel_certificates(loaded())
+                        .set_client_to_redis_certificates(loaded())
+                },
+            );
+        }
+        let checked = RedisBackend::open_tls(url, loaded())?;
         let (url, files) = (url.to_owned(), self.clone());
         let node = RedisBackend::from_clients(move || Client::build_with_tls(&*url, files.current(&url)));
         Ok(node.with_name(checked.name().unwrap_or_default()))

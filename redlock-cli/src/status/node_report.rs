@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, NodeOutcome,
+    admission::Admission,
     node::{ServerClock, ServerInfo, ServerRisk, ServerRole},
 };
 use serde_json::{Value, json};
@@ -90,9 +91,9 @@ impl Skew {
 }
 
 impl NodeReport {
-    /// Evaluates the facts about a node. `max_ttl` is the `--max-ttl` of the clients, if they use one.
-    pub(crate) fn new(facts: Facts, max_ttl: Option<Duration>) -> Self {
-        let vote = vote(&facts);
+    /// Evaluates the facts about a node, for clients that apply these `rules`.
+    pub(crate) fn new(facts: Facts, rules: Admission) -> Self {
+        let (vote, max_ttl) = (vote(&facts), rules.max_ttl);
         let mut warnings = Vec::new();
         if facts.answered.is_ok() {
             let risks = facts.server.iter().flat_map(|server| server.risks());
@@ -105,6 +106,14 @@ impl NodeReport {
                      another {}; a shorter TTL waits for less",
                     readable(wait)
                 ));
+            }
+            if facts.server.as_ref().is_some_and(|server| server.is_in_cluster) {
+                warnings.push(CLUSTER_WARNING.to_owned());
+            }
+            let accepts_no_uptime = rules.unknown_uptime_votes || rules.trusts_restarted_servers;
+            // If the server has no vote, the reason for that says more.
+            if facts.uptime.is_none() && !accepts_no_uptime && facts.eligibility.no_vote.is_none() {
+                warnings.push(NO_UPTIME_WARNING.to_owned());
             }
             if facts.server.as_ref().is_none_or(|server| server.role.is_none()) {
                 warnings.push("cannot determine the server's role; grant +info to the Redis user".to_owned());
@@ -221,6 +230,10 @@ fn role(server: &ServerInfo) -> Option<&'static str> {
     })
 }
 
+const CLUSTER_WARNING: &str = "the server is one member of a Cluster, which redlock does not support and cannot \
+     check; use standalone servers";
+const NO_UPTIME_WARNING: &str = "the server reports no uptime, so a restart can go unnoticed and give a lock two \
+     holders; pass --unknown-uptime-votes to accept that risk";
 /// The largest clock skew that does not cause a warning. Clients propose fencing tokens based on their wall
 /// clocks, and a node caps a proposal at one second ahead of its own clock.
 const MAX_SKEW_MS: f64 = 1_000.0;
@@ -232,6 +245,12 @@ mod tests {
     use super::*;
 
     const MAX_TTL: Duration = Duration::from_secs(30);
+
+    fn with_max_ttl() -> Admission {
+        let mut rules = Admission::default();
+        rules.max_ttl = Some(MAX_TTL);
+        rules
+    }
 
     fn error(kind: BackendErrorKind) -> BackendError {
         BackendError::new(kind, "no")
@@ -276,7 +295,7 @@ mod tests {
 
     #[test]
     fn text_report_has_one_line_per_node_and_per_warning() {
-        let report = NodeReport::new(facts(), None);
+        let report = NodeReport::new(facts(), Admission::default());
         let expected = "a:6379: redis 7.0.15, primary, up 1h, append-only file, noeviction, votes, clock -1.2ms \
                         (within 0.5ms)\n";
         assert_eq!(report.text(), expected);
@@ -285,7 +304,7 @@ mod tests {
             server.was_promoted = Some(true);
             server.is_persistent = Some(false);
         });
-        let report = NodeReport::new(promoted, None);
+        let report = NodeReport::new(promoted, Admission::default());
         assert_eq!((report.text().lines().count(), report.warnings.len()), (3, 2), "{}", report.text());
         assert!(report.text().contains(", promoted replica, ") && !report.is_healthy());
     }
@@ -310,16 +329,24 @@ mod tests {
     #[test]
     fn node_gets_a_warning_if_its_replication_role_is_unknown_or_it_lacks_persistence() {
         let not_persistent = facts_with(|_, server| server.is_persistent = Some(false));
-        assert_eq!(NodeReport::new(not_persistent.clone(), None).warnings.len(), 1);
-        assert!(NodeReport::new(not_persistent, Some(MAX_TTL)).is_healthy());
+        assert_eq!(NodeReport::new(not_persistent.clone(), Admission::default()).warnings.len(), 1);
+        assert!(NodeReport::new(not_persistent, with_max_ttl()).is_healthy());
         let unknown_role = Facts { server: None, ..facts() };
-        assert_eq!(NodeReport::new(unknown_role, None).warnings.len(), 1);
+        assert_eq!(NodeReport::new(unknown_role, Admission::default()).warnings.len(), 1);
         let down = Facts { answered: Err(error(BackendErrorKind::Indeterminate)), server: None, ..facts() };
         assert_eq!(
-            NodeReport::new(down, None).warnings,
+            NodeReport::new(down, Admission::default()).warnings,
             [""; 0],
             "an unreachable node needs no extra warning"
         );
+    }
+
+    #[test]
+    fn server_without_an_uptime_is_healthy_only_if_an_option_accepts_that() {
+        let mut rules = [Admission::default(); 3];
+        (rules[1].unknown_uptime_votes, rules[2].trusts_restarted_servers) = (true, true);
+        let is_healthy = |rules| NodeReport::new(Facts { uptime: None, ..facts() }, rules).is_healthy();
+        assert_eq!(rules.map(is_healthy), [false, true, true]);
     }
 
     #[test]
@@ -339,7 +366,7 @@ mod tests {
 
     #[test]
     fn json_report_includes_vote_uptime_role_and_clock_skew() {
-        let json = NodeReport::new(guarded_facts(), Some(MAX_TTL)).json();
+        let json = NodeReport::new(guarded_facts(), with_max_ttl()).json();
         assert_eq!(json["votes"], false);
         assert_eq!(json["votes_in_seconds"], 12.0);
         assert_eq!(json["uptime_seconds"], 18);

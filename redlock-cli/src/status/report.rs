@@ -64,7 +64,7 @@ impl Report {
             let uptime = latest.uptime.at_least();
             Facts { name, answered, writes, server, uptime, eligibility, longest_wait, skew, same_as }
         });
-        let nodes: Vec<_> = facts.map(|facts| NodeReport::new(facts, arguments.max_ttl)).collect();
+        let nodes: Vec<_> = facts.map(|facts| NodeReport::new(facts, arguments.admission())).collect();
         let resource_report = |(position, name): (usize, &str)| {
             let states: Vec<_> = answers.iter().map(|answer| answer.keys[position].clone()).collect();
             ResourceReport::new(name, states, &nodes)

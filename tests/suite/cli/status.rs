@@ -5,6 +5,7 @@
 use std::fs;
 
 use redlock_tests::{
+    harness::cluster::Cluster,
     harness::fake::{Command, Fake, Reply},
     harness::server::{ReservedPort, Server},
 };
@@ -327,4 +328,13 @@ fn key_without_expiry_is_reported_as_a_lock_or_data() {
     let ended = CommandLine::new(&servers, "run --no-wait x").script("true").finish();
     let hint = format!("key \"x\" has no expiry, so it {meaning}; if it is data, use a different name");
     assert!(ended.code == 75 && ended.err.contains(&hint), "{ended:?}");
+}
+
+#[test]
+fn strict_status_fails_for_a_member_of_a_cluster() {
+    let cluster = Cluster::start(1, &["--appendonly", "yes", "--cluster-node-timeout", "600000"]);
+    let [lenient, strict] = ["", "--strict"]
+        .map(|it| CommandLine::new(&cluster.servers, &format!("status --timeout 20s {it}")).finish());
+    assert!(lenient.out.contains("warning: the server is one member of a Cluster"), "{lenient:?}");
+    assert_eq!((lenient.code, strict.code), (0, 2));
 }

@@ -79,6 +79,37 @@ fn renewed_certificate_file_is_used_for_new_connections() {
 }
 
 #[test]
+fn sentinel_and_its_primary_both_get_the_certificates() {
+    let (folder, [primary_port, sentinel_port]) =
+        (TempDir::new().unwrap(), [(); 2].map(|()| ReservedPort::new()));
+    write_certificates(folder.path());
+    let [ca, cert, key] = files(&folder);
+    let tls = |port: &ReservedPort| {
+        format!(
+            "tls-port {}\ntls-cert-file {cert}\ntls-key-file {key}\ntls-ca-cert-file {ca}\n",
+            port.number()
+        )
+    };
+    let primary =
+        Server::start_with_config(&format!("{}requirepass pw\n", tls(&primary_port)), "default", "pw");
+    let _sentinel = Server::start_sentinel(&format!(
+        "{}tls-replication yes\nsentinel monitor main 127.0.0.1 {} 1\nsentinel auth-pass main pw\n",
+        tls(&sentinel_port),
+        primary_port.number()
+    ));
+    let run = |scheme: &str| {
+        let url = format!("{scheme}://:pw@127.0.0.1:{}?sentinelServiceName=main", sentinel_port.number());
+        let options =
+            format!("--cacert {ca} --cert {cert} --key {key} --wait 20s --at-least 1m --node {url}");
+        let line = CommandLine::without_nodes(&format!("run {options} x -- true"));
+        line.variable("SSL_CERT_FILE", &ca).variable("SSL_CERT_DIR", folder.path().to_str().unwrap()).finish()
+    };
+    let ended = run("rediss-sentinel");
+    assert!(ended.code == 0 && primary.get("x").is_some(), "{ended:?}");
+    assert_eq!(run("redis-sentinel").code, 64);
+}
+
+#[test]
 fn client_certificate_is_sent_and_bad_tls_options_are_explained() {
     let folder = TempDir::new().unwrap();
     write_certificates(folder.path());
