@@ -18,7 +18,7 @@ use redlock_core::{BackendError, Resources, node::Answer};
 use crate::{
     client::{ClientConnection, LeadsTo},
     command::Command,
-    denial::{is_hash_denied, retryable_denial},
+    denial::is_hash_denied,
     futures::{box_cold, within},
     link::{Deadline, Link, NO_CONNECTION, Numbered},
     reply::{Reply, Value},
@@ -101,7 +101,6 @@ impl<C: ClientConnection> Call<'_, C> {
             && connection.hides_closing()
             // A Cluster client replaces its own connections, and would always send the command.
             && self.link.leads_to != LeadsTo::Cluster
-            && self.link.dialect.uses_scripts()
             && let Some(Err(error)) =
                 connection.send(C::pack(&Command::nothing(keys)), self.deadline.timeout).now_or_never()
             && error.is_disconnected()
@@ -172,7 +171,7 @@ impl<C: ClientConnection> Call<'_, C> {
     ) -> Result<T, BackendError> {
         match (&reply, self.script_hash(command)) {
             (Err(error), _) if command.is_by_hash() && is_hash_denied(error) => {
-                return Err(self.handle_denial(error));
+                return Err(self.link.server(|server| server.handle_denial(error)));
             }
             (Ok(_), Some(hash)) if !command.is_by_hash() => {
                 self.link.server(|server| server.record_script(hash))
@@ -186,16 +185,6 @@ impl<C: ClientConnection> Call<'_, C> {
     pub(crate) async fn within<F: Future>(&self, limit: Duration, future: F) -> Option<F::Output> {
         let Some(runtime) = C::runtime() else { return Some(future.await) };
         within(&*runtime, limit, future).await
-    }
-
-    /// Handles the denial of `SET` or `EVALSHA` by a server whose probe had reported that it allows them.
-    ///
-    /// A proxy may have switched to another server, so the link falls back to sending full scripts. The error
-    /// is marked as unsent and rerouted, which makes the lock manager resend the request. Only the lock
-    /// manager can resend safely, because it knows whether a release has been sent in the meantime.
-    pub(crate) fn handle_denial(&self, error: &BackendError) -> BackendError {
-        self.link.server(|server| server.fall_back_to_full_scripts());
-        retryable_denial(error).unsent().rerouted()
     }
 
     /// Returns the error for a reply that does not fit its command, and stops trusting the connection with

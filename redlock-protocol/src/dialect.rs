@@ -1,29 +1,34 @@
-//! Falls back to native commands if the Redis user may not run Lua scripts.
+//! Chooses between Lua scripts and native commands.
 //!
-//! An exclusive lock on one key can also be acquired with `SET`, and released with `DELIFEQ` or `DELEX`. A
-//! [`Dialect`] starts with scripts, and switches when the server denies them. It switches only after it has
+//! An exclusive lock on one key can also be acquired with `SET`, and released with `DELIFEQ` or `DELEX`.
+//! These commands cost the server less than a script, so a [`Dialect`] uses each of them if the connection's
+//! probe has found it. Only a connection that the node opened to a single server has such a probe. Extensions
+//! use a script, because `SET IFEQ` shortens a longer expiry, and fails on a full server.
+//!
+//! A dialect also falls back to native commands if the server denies scripts. It does so only after it has
 //! found a release command that works, so that it never acquires a lock that it cannot release.
 #![cfg_attr(not(fuzzing), allow(unreachable_pub, reason = "only the `fuzzing` module exports these items"))]
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use redlock_core::{
-    BackendError, Resources,
+    BackendError, BackendErrorKind, Resources,
     node::{Acquire, AcquireReply, Answer, Release, ReleaseReply},
 };
 
 use crate::{
     command::{Command, Removal},
     denial::{all_commands_denied, is_denied, retryable_denial},
+    error::is_wrong_type,
     futures::box_cold,
+    known_server::KnownServer,
     reply::Reply,
 };
 
 /// Chooses between Lua scripts and native commands for acquiring and releasing locks on one server.
 ///
-/// Each [`Node`](crate::Node) has a `Dialect`, which uses scripts by default.
-/// If the Redis user may not run scripts, it falls back to native commands. The fallback supports only
-/// exclusive locks on a single resource, and the server must support both of these:
+/// Each [`Node`](crate::Node) has a `Dialect`. The fallback for a Redis user who may not run scripts supports
+/// only exclusive locks on a single resource, and the server must support both of these:
 ///
 /// * `SET` with `NX`, `GET` and `PX`, which requires Redis 7.0 or any version of Valkey.
 /// * `DELIFEQ` (Valkey 9.0 or newer) or `DELEX` (Redis 8.4 or newer, Valkey 9.2 or newer).
@@ -36,16 +41,22 @@ use crate::{
 /// lock token, and that lock token is never used again.
 #[derive(Debug, Default)]
 pub struct Dialect {
-    /// Whether the fallback to native commands is disabled.
+    /// Whether native commands are disabled.
     only_scripts: bool,
-    /// The native command that releases a lock, if the dialect has fallen back to native commands. `None`
-    /// means that the dialect uses scripts.
-    removal: Mutex<Option<Removal>>,
+    state: Mutex<State>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct State {
+    /// The native command that releases a lock, if the server denies scripts.
+    fallback: Option<Removal>,
+    /// Whether the release command that a probe has found works, once that is known. A proxy can pass the
+    /// probe's script, and still refuse the command or close the connection.
+    removal_works: Option<bool>,
 }
 
 impl Dialect {
-    /// Creates a dialect that starts with scripts and falls back to native commands if the server denies
-    /// them.
+    /// Creates a dialect that uses native commands where they are cheaper, or if scripts are denied.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -59,20 +70,22 @@ impl Dialect {
         Self { only_scripts: true, ..Self::default() }
     }
 
-    /// Sends an acquire request as a script, or as a native command if the Redis user may not run scripts.
+    /// Sends an acquire request to `server`, as `SET` or as a script.
     ///
     /// If the server denies the command, this request fails. The next request switches from the script to
     /// `SET`, or from `SET` back to the script.
     pub async fn send_acquire<'a, F>(
         &self,
         request: &Acquire<'a>,
+        server: &KnownServer,
         send: impl Fn(Command<'a>) -> F + Send + Sync,
     ) -> Result<Answer<AcquireReply>, BackendError>
     where
         F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
-        let is_native = may_be_native && self.removal().is_some();
+        let is_offered = may_be_native && server.report_matches(|report| report.has_set);
+        let is_native = is_offered || may_be_native && !self.uses_scripts();
         let command = if is_native {
             Command::acquire_natively(request)
         } else if request.names_holder {
@@ -83,55 +96,78 @@ impl Dialect {
         let name = command.name();
         let denial = match send(command).await {
             Ok(reply) if is_native => {
+                // `SET` returns the key's whole value, which can be large if the key is not a lock. The
+                // script does not, so later attempts use the script.
+                if matches!(&reply.reply, Reply::Text(value) if value.len() > MAX_LOCK_VALUE_LEN) {
+                    server.fall_back_to_full_scripts();
+                }
                 return reply.try_map(|reply| reply.acquired_natively(request.token, request.names_holder));
             }
             Ok(reply) => return reply.try_map(|reply| reply.acquired()),
+            Err(error) if is_offered && is_denied(name, &error) => return Err(server.handle_denial(&error)),
             Err(error) if may_be_native && is_denied(name, &error) => error,
             Err(error) => return Err(error),
         };
         // Switch to native commands only if the user may also release a lock without a script.
         let removal = if is_native { None } else { box_cold(find_removal(request.resources, &send)).await? };
-        *self.removal() = removal;
+        self.state().fallback = removal;
         Err(if removal.is_some() { retryable_denial(&denial) } else { all_commands_denied(&denial) })
     }
 
-    /// Sends a release request with the command that worked last. If the server denies that command, tries
-    /// the alternatives (the script, `DELIFEQ` and `DELEX`), and remembers the first command that is
-    /// accepted.
+    /// Sends a release request to `server`. If the server denies the command, tries the alternatives (the
+    /// script, `DELIFEQ` and `DELEX`), and remembers the first command that is accepted.
     pub async fn send_release<'a, F>(
         &self,
         request: &Release<'a>,
+        server: &KnownServer,
         send: impl Fn(Command<'a>) -> F + Send + Sync,
     ) -> Result<Answer<ReleaseReply>, BackendError>
     where
         F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
-        let last_removal = self.removal().filter(|_| may_be_native);
+        let State { fallback, removal_works } = *self.state();
+        let offered = server.removal().filter(|_| may_be_native && removal_works != Some(false));
+        let first = offered.or(fallback.filter(|_| may_be_native));
+        let is_trial = offered.is_some() && removal_works.is_none();
+        let release_by =
+            async |removal| send(Command::release_by(request, removal)).await?.try_map(|it| it.released());
         let is_denied =
             |removal: Option<Removal>, error: &_| is_denied(removal.map_or("EVAL", Removal::name), error);
-        let denial = match send(Command::release_by(request, last_removal)).await {
-            Err(error) if may_be_native && is_denied(last_removal, &error) => error,
-            reply => return reply?.try_map(|reply| reply.released()),
-        };
-        for removal in
-            [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != last_removal)
-        {
-            match box_cold(send(Command::release_by(request, removal))).await {
-                Err(error) if is_denied(removal, &error) => {}
-                reply => {
-                    let reply = reply?;
-                    *self.removal() = removal;
-                    return reply.try_map(|reply| reply.released());
+        let denial = match release_by(first).await {
+            Err(error) if may_be_native && is_denied(first, &error) => error,
+            Err(error)
+                if is_trial && error.kind() != BackendErrorKind::Transient && !is_wrong_type(&error) =>
+            {
+                self.state().removal_works.get_or_insert(false);
+                // The native command may have removed the key, so a missing key must not prove a loss.
+                let released = box_cold(release_by(None)).await;
+                return released.ok().filter(|answer| answer.reply == ReleaseReply::Removed).ok_or(error);
+            }
+            released => {
+                if is_trial && released.is_ok() {
+                    self.state().removal_works = Some(true);
                 }
+                return released;
+            }
+        };
+        if offered.is_some() {
+            self.state().removal_works = Some(false);
+        }
+        for removal in
+            [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != first)
+        {
+            match box_cold(release_by(removal)).await {
+                Err(error) if is_denied(removal, &error) => {}
+                released => return released.inspect(|_| self.state().fallback = removal),
             }
         }
         Err(all_commands_denied(&denial))
     }
 
-    /// Returns `false` once the dialect has fallen back to native commands.
+    /// Returns `false` once the dialect has fallen back to native commands because scripts are denied.
     pub(crate) fn uses_scripts(&self) -> bool {
-        self.removal().is_none()
+        self.state().fallback.is_none()
     }
 
     /// Returns `true` if native commands could handle this lock. They support only an exclusive lock on a
@@ -140,8 +176,8 @@ impl Dialect {
         !self.only_scripts && !shared && resources.iter().len() == 1
     }
 
-    fn removal(&self) -> MutexGuard<'_, Option<Removal>> {
-        self.removal.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -164,153 +200,8 @@ where
     Ok(None)
 }
 
+/// An upper bound on the length of a lock's value, in bytes. A key with a longer value is not a lock.
+const MAX_LOCK_VALUE_LEN: usize = 1_000;
+
 #[cfg(test)]
-mod tests {
-    use std::{collections::BTreeSet, time::Duration};
-
-    use redlock_core::{
-        BackendErrorKind::{self, Rejected, Transient},
-        Token,
-    };
-
-    use super::*;
-    use crate::{Argument, classify};
-
-    const SECOND: Duration = Duration::from_secs(1);
-
-    /// A fake server that stores a single key, accepts only the `allowed` commands, and logs the name of
-    /// every command that it receives.
-    #[derive(Default)]
-    struct FakeServer {
-        allowed: BTreeSet<&'static str>,
-        key: Option<String>,
-        log: Vec<&'static str>,
-    }
-
-    impl FakeServer {
-        fn run(&mut self, command: Command<'_>) -> Result<Reply, BackendError> {
-            let name = command.name();
-            self.log.push(name);
-            if !self.allowed.contains(name) {
-                return Err(classify(&format!("NOPERM User x may not run the '{name}' command")).into());
-            }
-            let token = command.arguments().find_map(|argument| match argument {
-                Argument::Text(text) if text.len() == 40 => Some(text.to_owned()),
-                _ => None,
-            });
-            let held = self.key.clone();
-            Ok(match name {
-                "SET" => {
-                    self.key = self.key.take().or(token);
-                    held.map_or(Reply::Nil, |held| Reply::Text(held.into()))
-                }
-                "EVAL" if command.arguments().any(|argument| argument == Argument::Number(1_000)) => {
-                    self.key = self.key.take().or_else(|| token.clone());
-                    Reply::Number((self.key == token).into())
-                }
-                _ => Reply::Number(self.key.take_if(|key| token.as_ref() == Some(key)).is_some().into()),
-            })
-        }
-    }
-
-    /// A `Dialect` that is connected to a `FakeServer`.
-    #[derive(Default)]
-    struct FakeNode {
-        dialect: Dialect,
-        server: Mutex<FakeServer>,
-    }
-
-    impl FakeNode {
-        fn allowing(allowed: &[&'static str]) -> Self {
-            let node = Self::default();
-            node.allow(allowed);
-            node
-        }
-
-        fn allow(&self, allowed: &[&'static str]) {
-            self.server.lock().unwrap().allowed = allowed.iter().copied().collect();
-        }
-
-        /// Tries to acquire the lock with a lock token made of `digit`. Returns whether the lock was granted,
-        /// and the names of the commands that were sent.
-        async fn acquire(&self, digit: char) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
-            let (resources, token) = ("a".into(), token(digit));
-            let request = Acquire::new(&resources, &token, SECOND, SECOND);
-            let acquired = self.dialect.send_acquire(&request, async |command| self.send(command)).await;
-            self.with_log(acquired.map(|answer| answer.reply == AcquireReply::Granted))
-        }
-
-        /// Tries to release the lock with a lock token made of `digit`. Returns whether the key was removed,
-        /// and the names of the commands that were sent.
-        async fn release(&self, digit: char) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
-            let (resources, token) = ("a".into(), token(digit));
-            let request = Release::new(&resources, &token, SECOND);
-            let released = self.dialect.send_release(&request, async |command| self.send(command)).await;
-            self.with_log(released.map(|answer| answer.reply == ReleaseReply::Removed))
-        }
-
-        fn send(&self, command: Command<'_>) -> Result<Answer<Reply>, BackendError> {
-            self.server.lock().unwrap().run(command).map(Answer::from)
-        }
-
-        fn with_log<T>(
-            &self,
-            outcome: Result<T, BackendError>,
-        ) -> (Result<T, BackendErrorKind>, Vec<&'static str>) {
-            let log = std::mem::take(&mut self.server.lock().unwrap().log);
-            (outcome.map_err(|error| error.kind()), log)
-        }
-    }
-
-    fn token(digit: char) -> Token {
-        digit.to_string().repeat(40).parse().unwrap()
-    }
-
-    #[tokio::test]
-    async fn scripts_are_used_when_the_user_may_run_them() {
-        let node = FakeNode::allowing(&["EVAL", "SET", "DELIFEQ", "DELEX"]);
-        for _ in 0..2 {
-            assert_eq!(node.acquire('1').await, (Ok(true), vec!["EVAL"]));
-            assert_eq!(node.acquire('2').await, (Ok(false), vec!["EVAL"]));
-            assert_eq!(node.release('2').await, (Ok(false), vec!["EVAL"]));
-            assert_eq!(node.release('1').await, (Ok(true), vec!["EVAL"]));
-        }
-    }
-
-    #[tokio::test]
-    async fn next_acquire_uses_the_set_command_after_a_script_is_denied() {
-        for (removal, command_count) in [("DELIFEQ", 2), ("DELEX", 3)] {
-            let node = FakeNode::allowing(&["SET", removal]);
-            let commands = &["EVAL", "DELIFEQ", "DELEX"][..command_count];
-            assert_eq!(node.acquire('1').await, (Err(Transient), commands.to_vec()));
-            assert_eq!(node.acquire('1').await, (Ok(true), vec!["SET"]));
-            assert_eq!(node.acquire('2').await, (Ok(false), vec!["SET"]));
-            assert_eq!(node.release('1').await, (Ok(true), vec![removal]));
-            // Allow scripts and deny the native commands. The dialect must switch back after one failed
-            // request.
-            node.allow(&["EVAL"]);
-            assert_eq!(node.acquire('1').await, (Err(Rejected), vec!["SET"]));
-            assert_eq!(node.acquire('1').await, (Ok(true), vec!["EVAL"]));
-            assert_eq!(node.release('1').await, (Ok(true), vec!["EVAL"]));
-        }
-    }
-
-    #[tokio::test]
-    async fn release_tries_each_command_until_one_is_accepted() {
-        let node = FakeNode::allowing(&["SET", "DELEX"]);
-        assert_eq!(node.release('1').await, (Ok(false), vec!["EVAL", "DELIFEQ", "DELEX"]));
-        assert_eq!(node.release('1').await, (Ok(false), vec!["DELEX"]));
-        node.allow(&["EVAL"]);
-        assert_eq!(node.release('1').await, (Ok(false), vec!["DELEX", "EVAL"]));
-        assert_eq!(node.release('1').await, (Ok(false), vec!["EVAL"]));
-        node.allow(&[]);
-        assert_eq!(node.release('1').await, (Err(Rejected), vec!["EVAL", "DELIFEQ", "DELEX"]));
-    }
-
-    #[tokio::test]
-    async fn acquire_is_rejected_if_no_release_command_is_allowed() {
-        let node = FakeNode::allowing(&["SET"]);
-        assert_eq!(node.acquire('1').await, (Err(Rejected), vec!["EVAL", "DELIFEQ", "DELEX"]));
-        assert_eq!(node.server.lock().unwrap().key, None);
-    }
-}
+mod tests;

@@ -9,6 +9,7 @@ use std::{
 
 pub use super::{
     dialect::Dialect,
+    known_server::KnownServer,
     reply::Reply,
     watcher::{TrackedConnection, Watcher},
 };

@@ -15,6 +15,7 @@ use redlock_core::{
 };
 
 use crate::{
+    command::Removal,
     denial::is_permission_error,
     error::{classify, is_forbidden_in_scripts},
     scripts::INFO_REFUSED_PREFIX,
@@ -35,6 +36,8 @@ pub(crate) struct Report {
     /// Whether a lock can be acquired without a script: the server supports `SET` with `NX` and `GET`, and
     /// the Redis user may call it.
     pub(crate) has_set: bool,
+    /// The native command that releases a lock, if the server has one and the Redis user may call it.
+    pub(crate) removal: Option<Removal>,
     /// Whether the Redis user may call `EVALSHA`.
     pub(crate) takes_hashes: bool,
     /// Whether the Redis user lacks permission to write the keys that store notes. The node then does not try
@@ -114,6 +117,7 @@ impl Report {
             refusal: None,
             is_sentinel: mode == Some("sentinel"),
             has_set: field("set").is_some(),
+            removal: field("delifeq").map(|_| Removal::Delifeq).or(field("delex").map(|_| Removal::Delex)),
             takes_hashes: field("evalsha").is_some(),
             denies_notes: field("no_notes").is_some(),
         };

@@ -7,6 +7,7 @@
 //!
 //! A server's settings can change at any time, so the probe is repeated every 5 s. Probes are sent together
 //! with lock requests, so they usually cost no extra round trip, and an idle connection carries none.
+#![cfg_attr(not(fuzzing), allow(unreachable_pub, reason = "only the `fuzzing` module exports this type"))]
 
 use std::{
     sync::{
@@ -23,7 +24,8 @@ use redlock_core::{
 
 use crate::{
     client::Access,
-    denial::{is_denied, sentinel_error},
+    command::Removal,
+    denial::{is_denied, retryable_denial, sentinel_error},
     info::Report,
 };
 
@@ -33,7 +35,7 @@ use crate::{
 /// the same server after a restart. A reply gets the facts of the connection that carried it, so an old
 /// server's details never describe a new connection.
 #[derive(Debug, Default)]
-pub(crate) struct KnownServer {
+pub struct KnownServer {
     known: Mutex<Known>,
 }
 
@@ -120,6 +122,11 @@ impl KnownServer {
         self.known().report.as_ref().is_some_and(predicate)
     }
 
+    /// Returns the native release command that the server's probe has found.
+    pub(crate) fn removal(&self) -> Option<Removal> {
+        self.known().report.as_ref()?.removal
+    }
+
     /// Returns `true` if the script can be sent as `EVALSHA`: the server has already run it, and the Redis
     /// user may call that command.
     pub(crate) fn has_script(&self, hash: &str) -> bool {
@@ -137,9 +144,6 @@ impl KnownServer {
 
     /// Stops using `SET` and `EVALSHA` on this connection, so that requests are sent as full scripts with
     /// `EVAL`. The change lasts until another probe replaces the report.
-    ///
-    /// This is needed, for example, when the server denies a command that its probe reported as available,
-    /// because the connection may lead through a proxy to several different servers.
     pub(crate) fn fall_back_to_full_scripts(&self) {
         let mut known = self.known();
         // The server may have flushed its scripts, and the next report allows `EVALSHA` again.
@@ -147,6 +151,16 @@ impl KnownServer {
         if let Some(report) = &mut known.report {
             (report.has_set, report.takes_hashes) = (false, false);
         }
+    }
+
+    /// Handles the denial of `SET` or `EVALSHA` by a server whose probe had reported that it allows them.
+    ///
+    /// A proxy may have switched to another server, so requests fall back to full scripts. The error is
+    /// marked as unsent and rerouted, which makes the lock manager resend the request. Only the lock manager
+    /// can resend safely, because it knows whether a release has been sent in the meantime.
+    pub(crate) fn handle_denial(&self, error: &BackendError) -> BackendError {
+        self.fall_back_to_full_scripts();
+        retryable_denial(error).unsent().rerouted()
     }
 
     /// Adds advice to a request's error if the server denied `EVAL` because it is a Sentinel. The error alone

@@ -25,7 +25,6 @@ use self::connecting::ConnectAttempt;
 use crate::{
     client::{ClientConnection, Connect, LeadsTo},
     command::Command,
-    dialect::Dialect,
     error::{Connection, classify_in, of_request},
     known_server::{KnownServer, now},
     reply::Value,
@@ -62,8 +61,6 @@ pub(crate) struct Link<C: ClientConnection> {
     /// Locked by a connection attempt that keeps running after `CONNECT_TIMEOUT`. Only one attempt can hold
     /// this mutex, so at most two attempts run at a time: the overdue attempt and a new attempt.
     overdue_attempt: futures_util::lock::Mutex<()>,
-    /// The choice between Lua scripts and native commands for this server.
-    pub(crate) dialect: Dialect,
     /// The source of release notifications from this server, or `None` if the node cannot watch keys.
     pub(crate) watcher: Option<Arc<Watcher>>,
     /// The reports of the servers behind a Cluster or a caller-managed connection.
@@ -182,14 +179,12 @@ impl<C: ClientConnection> Link<C> {
             connect_error: None,
             last_used: None,
         };
-        let dialect = if leads_to == LeadsTo::Cluster { Dialect::scripts() } else { Dialect::new() };
         Self {
             connect: None,
             connecting_on: None,
             leads_to,
             state: Mutex::new(state),
             overdue_attempt: Default::default(),
-            dialect,
             watcher: None,
             reports: ReportCache::new(first_reply),
             plain_info_failed: Mutex::default(),

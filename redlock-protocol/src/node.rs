@@ -26,10 +26,9 @@ use crate::{
     call::{Call, Facts},
     client::{ClientConnection, Connect, LeadsTo},
     command::Command,
-    denial::is_denied,
+    dialect::Dialect,
     error::is_wrong_type,
     link::{Deadline, Link},
-    reply::Reply,
     reports::FirstReply,
     tracking::Tracking,
 };
@@ -56,6 +55,7 @@ use crate::{
 /// connection. Clones of a node share all of these connections.
 pub struct Node<C: ClientConnection> {
     links: Arc<PerRuntime<Link<C>>>,
+    dialect: Arc<Dialect>,
     /// Whether any of the links has connected. Until then, no request has been sent. All links share this
     /// flag, because a request can be sent on one runtime and time out on another.
     has_ever_connected: Arc<AtomicBool>,
@@ -95,7 +95,7 @@ impl<C: ClientConnection> Node<C> {
         let links = PerRuntime::new(move || {
             Link::caller_managed(connection.clone(), leads_to, connecting_on.clone(), first_reply.clone())
         });
-        Self { links: Arc::new(links), has_ever_connected: Arc::new(true.into()), name: None }
+        Self::new(links, leads_to, Arc::new(true.into()))
     }
 
     /// Creates a node that opens a separate connection for each async runtime.
@@ -111,7 +111,12 @@ impl<C: ClientConnection> Node<C> {
             let watcher = tracking.as_ref().map(|tracking| Arc::new(tracking.watcher()));
             Link::new(connect.clone(), leads_to, watcher, first_reply.clone())
         });
-        Self { links: Arc::new(links), has_ever_connected, name: None }
+        Self::new(links, leads_to, has_ever_connected)
+    }
+
+    fn new(links: PerRuntime<Link<C>>, leads_to: LeadsTo, has_ever_connected: Arc<AtomicBool>) -> Self {
+        let dialect = if leads_to == LeadsTo::Cluster { Dialect::scripts() } else { Dialect::new() };
+        Self { links: Arc::new(links), dialect: Arc::new(dialect), has_ever_connected, name: None }
     }
 
     /// Sets the name that identifies this node in error messages.
@@ -140,6 +145,7 @@ impl<C: ClientConnection> Clone for Node<C> {
     fn clone(&self) -> Self {
         Self {
             links: self.links.clone(),
+            dialect: self.dialect.clone(),
             has_ever_connected: self.has_ever_connected.clone(),
             name: self.name.clone(),
         }
@@ -158,26 +164,9 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     async fn acquire(&self, request: Acquire<'_>) -> Result<Answer<AcquireReply>, BackendError> {
         let call =
             self.call(request.timeout, request.caller_enforces_timeout, Facts::Needed(request.resources));
-        // An exclusive lock on one key can be acquired with a native `SET`, which is cheaper than a script,
-        // if the probe has shown that `SET` is available. In all other cases, the dialect chooses the
-        // command.
-        let is_single_exclusive = !request.shared && request.resources.iter().len() == 1;
-        if !(is_single_exclusive && call.link.server(|server| server.report_matches(|report| report.has_set)))
-        {
-            let acquired = call.link.dialect.send_acquire(&request, |command| call.send(command)).await;
-            return acquired.map_err(|error| call.explain_error(error));
-        }
-        let reply = match call.send(Command::acquire_natively(&request)).await {
-            Err(error) if is_denied("SET", &error) => return Err(call.handle_denial(&error)),
-            reply => reply?,
-        };
-        // `SET` with `GET` returns the key's existing value, which can be large if the key is not a lock.
-        // Switch to the script, which does not return the whole value, so that later attempts do not download
-        // it again.
-        if matches!(&reply.reply, Reply::Text(value) if value.len() > MAX_LOCK_VALUE_LEN) {
-            call.link.server(|server| server.fall_back_to_full_scripts());
-        }
-        reply.try_map(|reply| reply.acquired_natively(request.token, request.names_holder))
+        let server = call.link.destination();
+        let acquired = self.dialect.send_acquire(&request, &server, |command| call.send(command)).await;
+        acquired.map_err(|error| call.explain_error(error))
     }
 
     async fn extend(&self, request: Extend<'_>) -> Result<Answer<AcquireReply>, BackendError> {
@@ -190,8 +179,14 @@ impl<C: ClientConnection> LockBackend for Node<C> {
     async fn release(&self, request: Release<'_>) -> Result<Answer<ReleaseReply>, BackendError> {
         let facts = if request.is_resent { Facts::IfCheap(request.resources) } else { Facts::Unneeded };
         let call = self.call(request.timeout, request.caller_enforces_timeout, facts);
-        call.ensure_open(request.resources)?;
-        match call.link.dialect.send_release(&request, |command| call.send(command)).await {
+        if self.dialect.uses_scripts() {
+            call.ensure_open(request.resources)?;
+        }
+        match self
+            .dialect
+            .send_release(&request, &call.link.destination(), |command| call.send(command))
+            .await
+        {
             Err(error) if is_wrong_type(&error) => Ok(ReleaseReply::NotHeld.into()),
             released => released,
         }
@@ -300,6 +295,3 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         self.name.as_deref()
     }
 }
-
-/// An upper bound on the length of a lock's value, in bytes. A key with a longer value is not a lock.
-const MAX_LOCK_VALUE_LEN: usize = 1_000;

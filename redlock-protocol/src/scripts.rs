@@ -766,12 +766,15 @@ if refusal then report = 'refused:' .. refusal .. report end
 /// Except on Redis 6.2, the script appends each of these lines if it applies:
 ///
 /// * `set:1` if the user may acquire a lock with `SET`, using `NX`, `GET` and `PX`.
+/// * `delifeq:1` or `delex:1` if the user may release a lock with that command.
 /// * `evalsha:1` if the user may call `EVALSHA`.
 /// * `no_notes:1` if the user may not write notes.
 pub(crate) static SERVER_INFO: Script = Script::new(concat!(
     read_report!(),
     "\
 if may('SET', KEYS[1], '', 'NX', 'GET', 'PX', 1) then report = report .. '\\nset:1' end
+if may('DELIFEQ', KEYS[1], '') then report = report .. '\\ndelifeq:1' end
+if may('DELEX', KEYS[1], 'IFEQ', '') then report = report .. '\\ndelex:1' end
 if may('EVALSHA', '', 1, KEYS[1]) then report = report .. '\\nevalsha:1' end
 if may('SET', ARGV[1], '') == false then report = report .. '\\nno_notes:1' end
 return report"

@@ -119,6 +119,7 @@ mod servers {
     mod locking;
     mod lua;
     mod names;
+    mod native_release;
     mod notes;
     pub(crate) mod ordering;
     mod paused_holder;

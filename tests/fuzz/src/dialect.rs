@@ -12,7 +12,7 @@ use redlock_core::{
 };
 use redlock_protocol::{
     Argument, Command, classify,
-    fuzzing::{Dialect, Reply, accepts},
+    fuzzing::{Dialect, KnownServer, Reply, accepts},
 };
 
 /// Checks that each request's outcome follows from the reply to its last command, regardless of what happened
@@ -142,14 +142,15 @@ fn lost_connection() -> BackendError {
 impl Request {
     async fn run(&self, dialect: &Dialect, server: &MockServer<'_>, only_scripts: bool) {
         let resources: Resources = if self.has_two_resources { ["a", "b"].into() } else { "a".into() };
+        let unprobed = KnownServer::default();
         let send = |command| std::future::ready(server.send(command).map(Into::into));
         let outcome = if self.is_acquire {
             let acquire = Acquire::new(&resources, &server.token, TTL, TTL);
-            let outcome = dialect.send_acquire(&acquire, send).await;
+            let outcome = dialect.send_acquire(&acquire, &unprobed, send).await;
             outcome.map(|answer| answer.reply == AcquireReply::Granted)
         } else {
             let release = Release::new(&resources, &server.token, TTL);
-            let outcome = dialect.send_release(&release, send).await;
+            let outcome = dialect.send_release(&release, &unprobed, send).await;
             outcome.map(|answer| answer.reply == ReleaseReply::Removed)
         };
         let sent = server.sent.lock().expect("the mutex is not poisoned");

@@ -125,6 +125,7 @@ impl Recording {
 async fn lock_extend_and_unlock_each_send_one_command_per_node(#[values(RedisRs, Fred)] adapter: Adapter) {
     let servers = Server::start_some(3);
     let [acquire, by_hash] = servers[0].lock_commands();
+    let release = servers[0].native_release_command().unwrap_or(by_hash);
     let redlock = adapter.manager(&servers).build().unwrap();
     let mut recording = Recording::start(&redlock, &servers).await;
     recording.commands().await;
@@ -144,7 +145,7 @@ async fn lock_extend_and_unlock_each_send_one_command_per_node(#[values(RedisRs,
         assert_eq!(recording.commands().await, [[script]; 3]);
         drop(lock);
         assert!(eventually(SOON, || everywhere(&servers, "c", None)).await);
-        let requests = |names: &Vec<String>| names.iter().filter(|name| **name == by_hash).count();
+        let requests = |names: &Vec<String>| names.iter().filter(|name| **name == release).count();
         assert_eq!(recording.commands().await.iter().map(requests).collect::<Vec<_>>(), [1; 3]);
     }
 }
@@ -152,7 +153,7 @@ async fn lock_extend_and_unlock_each_send_one_command_per_node(#[values(RedisRs,
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unlocking_a_deleted_lock_reports_the_loss_with_one_command_per_node() {
     let servers = Server::start_some(3);
-    let [_, release] = servers[0].lock_commands();
+    let release = servers[0].native_release_command().unwrap_or(servers[0].lock_commands()[1]);
     let redlock = manager(&servers).build().unwrap();
     let mut recording = Recording::start(&redlock, &servers).await;
 
@@ -170,7 +171,7 @@ async fn unlocking_a_deleted_lock_reports_the_loss_with_one_command_per_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unlock_succeeds_after_script_flush() {
     let servers = Server::start_some(3);
-    let removal = servers[0].lock_commands()[1];
+    let removal = servers[0].native_release_command().unwrap_or(servers[0].lock_commands()[1]);
     let redlock = manager(&servers).build().unwrap();
     let mut recording = Recording::start(&redlock, &servers).await;
     let lock = redlock.lock("a", TTL).await.unwrap();

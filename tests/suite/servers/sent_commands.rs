@@ -23,6 +23,7 @@ async fn release(redlock: &Redlock, lock: Lock) {
 async fn commands_sent_to_a_server_match_the_documentation() {
     let servers = Server::start_some(1);
     let [acquire, script] = servers[0].lock_commands();
+    let removal = servers[0].native_release_command().unwrap_or(script);
     let [ours, theirs] = [(); 2].map(|()| manager(&servers).build().unwrap());
     let mut marker_connection = servers[0].connection().unwrap();
     let mut monitor = servers[0].monitor();
@@ -36,11 +37,12 @@ async fn commands_sent_to_a_server_match_the_documentation() {
         let start = format!("| {what} | `");
         let row = PAGE.lines().find_map(|line| line.strip_circumfix(&start, "` |"));
         let row = row.unwrap_or_else(|| panic!("docs/connections.md has no row for {what}"));
-        // The page lists the commands for Redis 7.0 and later. Redis 6.2 gets `EVAL` instead of `SET` and
+        // The page lists the commands for Redis 8.4 and later. Redis 6.2 gets `EVAL` instead of `SET` and
         // `EVALSHA`, and its `MONITOR` does not show `HELLO` and `CLIENT`.
         let for_this_server = |name| match name {
             "SET" => Some(acquire),
             "EVALSHA" => Some(script),
+            "DELEX" => Some(removal),
             "HELLO" | "CLIENT" if script == "EVAL" => None,
             other => Some(other),
         };
