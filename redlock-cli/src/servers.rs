@@ -139,7 +139,8 @@ fn check_bare_addresses(urls: &[&str]) -> Result<(), String> {
         if let Some(setting) = missing.filter(|_| !(url.contains("://") && other.contains("://"))) {
             if is_sentinel(other) {
                 return Err(format!(
-                    "entry {position} is not a whole URL, and entry {other_position} may have been cut short; {SENTINEL_MESSAGE}"
+                    "entry {position} is not a whole URL such as redis://host:port, and entry {other_position} may \
+                     have been cut short; {SENTINEL_MESSAGE}"
                 ));
             }
             return Err(format!(
@@ -346,6 +347,9 @@ mod tests {
             ("a:1,b:2?sentinelServiceName=m", "&sentinelServiceName=NAME"),
             ("a:1?sentinelServiceName=m&node=b:2,c:3", "&node=host:port"),
             ("a:1?sentinelServiceName=m&node=b", "host:port"),
+            ("a:1?sentinelServiceName=m?sentinelPassword=secret", "parameters with `&`"),
+            ("a:1?sentinelServiceName=m;sentinelPassword=secret", "parameters with `&`"),
+            ("a:1?sentinelServiceName=m,b:2", "whole URL"),
             ("a:1?sentinelServiceName=m&node=b:2/secret", "host:port"),
             ("a:1?sentinelServiceName=m&sentinelUsername=u", "no sentinelPassword"),
             ("a:1?sentinelServiceName=m&sentinelPassword=secret@x", "percent-encode"),

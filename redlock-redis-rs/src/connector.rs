@@ -335,7 +335,7 @@ fn config() -> AsyncConnectionConfig {
 }
 
 #[cfg(feature = "sentinel")]
-const PRIMARY_FAILED: &str = "a Sentinel answers, so check the primary, its login and its service name";
+const PRIMARY_FAILED: &str = "a Sentinel has replied, so check the primary, its login and its service name";
 #[cfg(feature = "sentinel")]
 const SENTINELS_FAILED: &str = "no Sentinel is usable, so check the Sentinels and their login";
 /// The number of commands that redis-rs can queue for a connection. The queue is large because a full queue

@@ -125,11 +125,11 @@ pub(crate) struct Run {
     ///
     /// A longer TIME lets a scheduled job outlast an outage, but prefers a repeated job to a missed one: the
     /// job can run twice if a failover has lost the first machine's lock. TIME may be at most half of
-    /// --at-least. All machines must start within the other half, and TIME plus --at-least must be shorter
-    /// than the job's period.
+    /// --at-least. The machines' start times may differ by at most the other half, and TIME plus --at-least
+    /// must be shorter than the job's period.
     ///
-    /// Without persistence or --max-ttl, TIME plus the lateness of the last machine must also stay below a
-    /// minute. Otherwise a finished job can run again after a server has crashed.
+    /// Without persistence or --max-ttl, TIME plus the time between the first and the last machine's start
+    /// must also stay below a minute. Otherwise a finished job can run again after a server has crashed.
     #[arg(long, value_name = "TIME", value_parser = duration, requires = "no_wait", conflicts_with = "wait")]
     wait_for_servers: Option<Duration>,
 
@@ -432,7 +432,8 @@ impl Status {
 /// The nodes that are given, not those of the environment.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Nodes {
-    /// A server, as host:port, redis://host:port or a redis-sentinel:// URL [default: the list in REDLOCK_NODES].
+    /// A server, as host:port, redis://host:port or a redis-sentinel:// URL [default: the list in
+    /// REDLOCK_NODES].
     ///
     /// For several servers, separate them with commas or repeat the option. To keep passwords out of the
     /// process list, put the servers in the environment variable REDLOCK_NODES instead, separated by commas
@@ -591,6 +592,14 @@ mod tests {
             (&["--at-least", "10s", "--ttl", "3s"], 3),
         ] {
             assert_eq!(ttl(options), expected, "{options:?}");
+        }
+    }
+
+    #[test]
+    fn line_that_a_shell_has_cut_at_an_ampersand_gets_advice_on_quotes() {
+        for line in ["run --node redis-sentinel://a?node=b:1", "run x --node=redis-sentinel://a?node=b:1"] {
+            let parsed = parse(format!("redlock {line}").split(' ').map(OsString::from));
+            assert!(matches!(&parsed, Err(NotRun::Usage(it)) if it.message.contains("quotes")), "{parsed:?}");
         }
     }
 

@@ -9,7 +9,7 @@ use clap::{
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use crate::passwords;
+use crate::{address::is_sentinel, passwords};
 
 /// Returns the message for a parse error. A recognized mistake gets a specific suggestion. Any other error
 /// gets clap's message, without its blank lines and its `error: ` prefix.
@@ -22,7 +22,9 @@ pub(crate) fn explain(error: &clap::Error, definitions: &Command, line: &[OsStri
         ErrorKind::UnknownArgument => {
             suggest_wait_option(error, line).or_else(|| suggest_double_dash(definitions, line))
         }
-        ErrorKind::MissingRequiredArgument => suggest_double_dash(definitions, line),
+        ErrorKind::MissingRequiredArgument => {
+            suggest_quotes(line).or_else(|| suggest_double_dash(definitions, line))
+        }
         _ => None,
     };
     if let Some(suggestion) = suggestion {
@@ -86,6 +88,13 @@ pub(crate) fn explain_several_names(definitions: &Command, line: &[OsString]) ->
 pub(crate) fn may_belong_to_command(definitions: &Command, line: &[OsString], option: &str) -> bool {
     Start::of(definitions, line.get(2..).unwrap_or_default())
         .is_some_and(|start| start.rest.iter().take_while(|word| *word != "--").any(|word| word == option))
+}
+
+/// Suggests quotes if the line ends with a Sentinel URL, because a shell ends a command at an unquoted `&`.
+fn suggest_quotes(line: &[OsString]) -> Option<String> {
+    let last = line.last()?.to_string_lossy();
+    is_sentinel(last.trim_prefix("--node="))
+        .then(|| "the line ends with a Sentinel URL; a shell needs quotes around `&` in that URL".to_owned())
 }
 
 /// Suggests a corrected command line if the `--` before the command is missing, as in `redlock run job true`.

@@ -37,6 +37,12 @@ impl SentinelUrl {
         configure: impl FnOnce(Builder) -> Builder,
     ) -> Result<RedisBackend, OpenError> {
         let name = self.values(NAME).find(|name| !name.is_empty()).ok_or_else(|| invalid(NO_NAME_MESSAGE))?;
+        // Messages show the name, so it must not have absorbed a password or further servers.
+        if name.contains(['=', '?', ';', ',']) {
+            return Err(invalid(
+                "separate the URL's parameters with `&`, and write a whole URL for each server",
+            ));
+        }
         if self.values(PASSWORD).all(|password| password.is_empty()) && self.values(USER).next().is_some() {
             return Err(invalid("the URL has sentinelUsername, but no sentinelPassword"));
         }

@@ -62,11 +62,13 @@ fn switch_gives_two_holders(edit: impl FnOnce(&str) -> String) -> bool {
     let job = line(&url, "run x").start_job();
     assert!(soon(|| new.get("x").is_some()));
 
-    // The commands wait for every Sentinel that is running, so a paused Sentinel holds the switch open.
+    // A second Sentinel hangs. `REPLICAOF` waits for the end of the input, which holds the switch open.
     slow.pause();
+    let slow_operator = r#"redis-cli() { case $* in *REPLICAOF*) read ;; esac; command redis-cli "$@"; }; "#;
     let commands = with_sentinels(&edit(code_block(PAGE, "A planned switch")), addresses.each_ref());
     let switch = Command::new("timeout")
-        .args(["50", "sh", "-c", &commands])
+        .args(["50", "bash", "-c", &format!("{slow_operator}{commands}")])
+        .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn();
@@ -84,8 +86,8 @@ fn switch_gives_two_holders(edit: impl FnOnce(&str) -> String) -> bool {
         // One run still reaches the old primary, as it would through a Sentinel that lags.
         let holder = line(&url, "run y").start_job();
         let overlaps = line(&old.url(), "run --wait 1s y -- true").finish().code == 0;
-        slow.resume();
         let output = switch.unwrap().wait_with_output().unwrap();
+        slow.resume();
         assert!(output.status.success() && output.stdout == b"OK\nOK\nOK\nOK\n", "{output:?}");
         has_switched.store(true, Relaxed);
         holder.finish_job();
@@ -96,6 +98,9 @@ fn switch_gives_two_holders(edit: impl FnOnce(&str) -> String) -> bool {
     assert!(!old.is_primary() && is_extended(&new), "{}", job.err());
     job.finish_job();
     assert_eq!(new.get("x"), None);
+    assert!(status(&url).out.contains("promoted"));
+    new.command::<()>(&["CONFIG", "RESETSTAT"]);
+    assert!(!status(&url).out.contains("promoted"));
     overlaps
 }
 
