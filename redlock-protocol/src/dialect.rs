@@ -50,9 +50,20 @@ pub struct Dialect {
 struct State {
     /// The native command that releases a lock, if the server denies scripts.
     fallback: Option<Removal>,
-    /// Whether the release command that a probe has found works, once that is known. A proxy can pass the
-    /// probe's script, and still refuse the command or close the connection.
-    removal_works: Option<bool>,
+    offered_removal: Trial,
+}
+
+/// What is known about the release command that a probe has found. A proxy can pass the probe's script, and
+/// still refuse the command or close the connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum Trial {
+    /// The script has not removed a key yet. A process that releases only one lock, such as `redlock run`,
+    /// would gain nothing from the command, and would pay for a failed trial every time.
+    #[default]
+    NotDue,
+    Due,
+    Passed,
+    Failed,
 }
 
 impl Dialect {
@@ -126,33 +137,37 @@ impl Dialect {
         F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
-        let State { fallback, removal_works } = *self.state();
-        let offered = server.removal().filter(|_| may_be_native && removal_works != Some(false));
+        let State { fallback, offered_removal: trial } = *self.state();
+        let offered =
+            server.removal().filter(|_| may_be_native && matches!(trial, Trial::Due | Trial::Passed));
         let first = offered.or(fallback.filter(|_| may_be_native));
-        let is_trial = offered.is_some() && removal_works.is_none();
+        let is_trial = offered.is_some() && trial == Trial::Due;
         let release_by =
             async |removal| send(Command::release_by(request, removal)).await?.try_map(|it| it.released());
         let is_denied =
             |removal: Option<Removal>, error: &_| is_denied(removal.map_or("EVAL", Removal::name), error);
+        let is_removed = |answer: &Answer<_>| answer.reply == ReleaseReply::Removed;
         let denial = match release_by(first).await {
             Err(error) if may_be_native && is_denied(first, &error) => error,
             Err(error)
                 if is_trial && error.kind() != BackendErrorKind::Transient && !is_wrong_type(&error) =>
             {
-                self.state().removal_works.get_or_insert(false);
+                self.advance(Trial::Due, Trial::Failed);
                 // The native command may have removed the key, so a missing key must not prove a loss.
                 let released = box_cold(release_by(None)).await;
-                return released.ok().filter(|answer| answer.reply == ReleaseReply::Removed).ok_or(error);
+                return released.ok().filter(is_removed).ok_or(error);
             }
             released => {
                 if is_trial && released.is_ok() {
-                    self.state().removal_works = Some(true);
+                    self.state().offered_removal = Trial::Passed;
+                } else if trial == Trial::NotDue && released.as_ref().is_ok_and(is_removed) {
+                    self.advance(Trial::NotDue, Trial::Due);
                 }
                 return released;
             }
         };
         if offered.is_some() {
-            self.state().removal_works = Some(false);
+            self.state().offered_removal = Trial::Failed;
         }
         for removal in
             [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != first)
@@ -174,6 +189,12 @@ impl Dialect {
     /// single key.
     fn may_be_native(&self, resources: &Resources, shared: bool) -> bool {
         !self.only_scripts && !shared && resources.iter().len() == 1
+    }
+
+    /// Changes the trial's state, unless a concurrent release has already changed it.
+    fn advance(&self, from: Trial, to: Trial) {
+        let trial = &mut self.state().offered_removal;
+        *trial = if *trial == from { to } else { *trial };
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

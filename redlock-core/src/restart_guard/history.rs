@@ -102,7 +102,7 @@ impl Voter {
     }
 
     /// Applies a `rule` that takes the server's location. Reading the signs blocks the thread, so it happens
-    /// at most once, and only if the rule fails in the worst case and passes in the best case.
+    /// at most once, and only if the location can change the result.
     fn with_location<E>(&self, rule: impl Fn(Location) -> Result<(), E>) -> Result<(), E> {
         if let Some(location) = self.location.get() {
             return rule(*location);

@@ -189,7 +189,7 @@ impl NodeReply {
         self.standing.verdict.as_ref()?.as_ref().err().filter(|_| !self.standing.needed_own_keys)
     }
 
-    /// Returns whether the node has refused, and is known to have a vote on a new lock.
+    /// Returns whether the node refused this request, but may vote on a new lock.
     pub(crate) fn accepts_new_keys(&self) -> bool {
         matches!((&self.outcome, &self.standing.verdict), (NodeOutcome::Refused, Some(Ok(()))))
     }

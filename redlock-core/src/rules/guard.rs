@@ -148,8 +148,8 @@ impl ServerHistory {
         self.last_reply.is_some()
     }
 
-    /// Records a reply from `server`, if the process that sent the previous reply has certainly sent this one
-    /// too. Returns `None`, and records nothing, in any other case.
+    /// Records a reply from `server` only if it certainly comes from the same process as the previous reply.
+    /// Returns `None`, and records nothing, in any other case.
     pub(crate) fn recognize(&mut self, server: &ServerInfo, reading: UptimeReading) -> Option<Arc<Lifetime>> {
         let latest = self.known.last_mut().filter(|latest| latest.lifetime.server.id == server.id)?;
         latest

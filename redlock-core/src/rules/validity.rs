@@ -18,7 +18,7 @@ pub(crate) struct Validity {
     until: Instant,
     /// Whether the lock has been released, given up or found to be lost. This flag is never cleared.
     has_ended: bool,
-    /// When the latest round that has won began.
+    /// The start of the latest successful round.
     confirmed_at: Instant,
     /// Whether `until` is the end of the maximum hold.
     ends_at_max_hold: bool,

@@ -72,10 +72,14 @@ impl FakeNode {
         node
     }
 
-    /// Returns a node that holds the lock `1`, and whose probe has found `SET` and `DELEX`.
+    /// Returns a node that holds the lock `1`, and whose next release tries `DELEX`. Until then, the node
+    /// must use the script.
     async fn holding_natively() -> Self {
         let node = Self::allowing(&["EVAL", "SET", "DELEX"]);
         node.probe();
+        assert_eq!(node.acquire('0').await, (Ok(true), vec!["SET"]));
+        assert_eq!(node.release('2').await, (Ok(false), vec!["EVAL"]));
+        assert_eq!(node.release('0').await, (Ok(true), vec!["EVAL"]));
         assert_eq!(node.acquire('1').await, (Ok(true), vec!["SET"]));
         node
     }

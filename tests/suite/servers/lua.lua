@@ -14,7 +14,7 @@ local function literal(value)
   for key, field in pairs(value) do fields = fields .. '[' .. literal(key) .. ']=' .. literal(field) .. ',' end
   return '{' .. fields .. '}'
 end
-return literal(redis[ARGV[1] ](unpack(ARGV, 2)))]]
+return literal({pcall(redis[ARGV[1] ], unpack(ARGV, 2))})]]
 
 local function resp(value)
   if not value then return '$-1\r\n' end
@@ -38,7 +38,9 @@ local function relay(...)
   local command = {'EVAL', RELAY, 0, ...}
   for i, word in ipairs(command) do command[i] = tostring(word) end
   send(command)
-  return evaluate(io.read())
+  local result = evaluate(io.read())
+  if not result[1] then error(result[2], 0) end
+  return result[2]
 end
 
 redis = {}
