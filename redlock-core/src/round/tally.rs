@@ -75,7 +75,7 @@ impl Votes {
     /// passed.
     pub(super) fn poll_receive(&mut self, fan_out: &mut FanOut, cx: &mut Context<'_>) -> Poll<bool> {
         let counted = self.replies().len();
-        let expects_more = fan_out.poll(cx, self.ballot.inbox()).is_pending();
+        let expects_more = fan_out.poll(cx, |new| self.ballot.receive(new)).is_pending();
         if expects_more && self.replies().len() == counted {
             return Poll::Pending;
         }

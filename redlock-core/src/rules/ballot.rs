@@ -97,9 +97,9 @@ impl Ballot {
         (self.tally, self.counted) = (self.tally.cleared(), 0);
     }
 
-    /// Returns the place for new replies, of which each node may send one.
-    pub(crate) fn inbox(&mut self) -> &mut impl Extend<NodeReply> {
-        &mut self.replies
+    /// Takes new `replies`, without counting them yet. Each node may send one reply.
+    pub(crate) fn receive(&mut self, replies: &mut Vec<NodeReply>) {
+        self.replies.append(replies);
     }
 
     /// Counts the new replies. If the round has a deadline, `now` must have been read after they arrived.

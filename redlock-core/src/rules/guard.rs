@@ -282,9 +282,11 @@ impl Gap {
     /// Returns how much of a wait of this `length` is left at `sent`. Returns `None` if the server's grant of
     /// a request that was sent at that time is a vote. `location` matters only for a local address.
     pub(crate) fn wait(&self, length: Duration, sent: Instant, location: Location) -> Option<Duration> {
+        if self.local.is_some_and(|facts| facts.at(location).cause_of_wait().is_none()) {
+            return None;
+        }
         let left = (self.seen + length).checked_duration_since(sent)?.checked_sub(self.age)?;
-        let is_exempt = self.local.is_some_and(|facts| facts.at(location).cause_of_wait().is_none());
-        (!left.is_zero() && !is_exempt).then(|| left.min(length))
+        (!left.is_zero()).then(|| left.min(length))
     }
 
     fn age_at(&self, now: Instant) -> Duration {

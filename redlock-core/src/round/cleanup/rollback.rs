@@ -50,7 +50,7 @@ impl FailedAttempt {
         {
             let mut collecting = pin!(votes.collect(fan_out, patience));
             poll_fn(|cx| {
-                let _ = rollback.fan_out.poll(cx, &mut rollback.replies);
+                let _ = rollback.fan_out.poll(cx, |new| rollback.replies.append(new));
                 collecting.as_mut().poll(cx)
             })
             .await;

@@ -34,7 +34,7 @@ pub(in crate::rules) fn ttl(seconds: u64) -> Ttl {
 /// Wins the term that starts at this time, for a TTL of this many `seconds`.
 pub(in crate::rules) fn win(start: u64, seconds: u64) -> Won {
     let mut ballot = Ballot::new(Tally::new(1), Some(Term::new(at(start), ttl(seconds), drift())));
-    ballot.inbox().extend([grant(0).into_reply(0, false)]);
+    ballot.receive(&mut vec![grant(0).into_reply(0, false)]);
     ballot.count(Some(at(start)));
     ballot.won().unwrap()
 }
@@ -80,7 +80,9 @@ fn ballot(nodes: usize) -> Ballot {
 /// Returns the ballot of three nodes that has counted these replies at `now`.
 fn counted(replies: &[Sample], is_extension: bool, now: Option<u64>) -> Ballot {
     let mut ballot = ballot(3);
-    ballot.inbox().extend(replies.iter().enumerate().map(|(node, it)| it.into_reply(node, is_extension)));
+    ballot.receive(
+        &mut replies.iter().enumerate().map(|(node, it)| it.into_reply(node, is_extension)).collect(),
+    );
     ballot.count(now.map(at));
     ballot
 }
@@ -108,7 +110,7 @@ proptest! {
         ballot.close_by(at(deadline));
         for (node, (sample, pause, is_batched)) in replies.iter().enumerate() {
             now += pause;
-            ballot.inbox().extend([sample.into_reply(node, is_extension)]);
+            ballot.receive(&mut vec![sample.into_reply(node, is_extension)]);
             uncounted.extend((sample.is_grant && sample.is_admitted == Some(true)).then_some(sample.server));
             if !is_batched {
                 ballot.count(Some(at(now)));
@@ -125,7 +127,7 @@ proptest! {
             if node == concedes_at {
                 ballot.concede(at(10));
             }
-            ballot.inbox().extend([sample.into_reply(node, false)]);
+            ballot.receive(&mut vec![sample.into_reply(node, false)]);
             ballot.count(Some(at(0)));
             prop_assert!(node < concedes_at || ballot.won().is_none());
         }
