@@ -78,6 +78,18 @@ fn server_under_the_guard_can_only_renew_a_vote_that_has_not_run_out() {
 }
 
 #[test]
+#[allow(clippy::disallowed_methods)]
+fn server_must_have_reached_max_ttl_before_the_request_was_sent() {
+    let (sent, took) = (Instant::now(), Duration::from_secs(1));
+    let votes = |uptime_at_reply| {
+        let answer = Answer::new((), None, Uptime::AtLeast(uptime_at_reply));
+        let sighting = Sighting { answer: &answer, lifetime: None, sent, now: sent + took };
+        with_restart_guard().check_held(&sighting, None).is_ok()
+    };
+    assert_eq!([MAX_TTL, MAX_TTL + took].map(votes), [false, true]);
+}
+
+#[test]
 fn server_with_unknown_uptime_votes_only_if_explicitly_allowed() {
     let error = with_restart_guard().check(UNAVAILABLE, None).unwrap_err();
     assert_eq!(
