@@ -32,6 +32,10 @@
 //! The leader should attach its term to every command that it sends, and each receiver should reject a
 //! command whose term is lower than the highest term it has seen. This protects against delayed commands, and
 //! against a leader that was paused and does not know yet that it has been replaced.
+//!
+//! In a Kubernetes Deployment, a readiness probe that depends on leadership deadlocks a rolling update:
+//! Kubernetes stops the old pod only once the new pod is ready, and the new pod cannot lead until the old pod
+//! stops. `strategy: {type: Recreate}` stops the old pod first.
 
 use std::{env, error::Error as StdError, future::Future, num::NonZeroU64, time::Duration};
 

@@ -11,6 +11,7 @@
 //! | Reject late writes with fencing tokens | [`RedlockBuilder::fenced`], [`Lock::fence`] |
 //! | Transfer a lock to another process | [`Lock::into_parts`], [`Redlock::from_parts`] |
 //! | Test your code without Redis | [`MemoryBackend`], [`FencedRegister`] |
+//! | Monitor locks | The [`observability`] module |
 //!
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -35,7 +36,7 @@ pub use redlock_core::{
     InvalidToken, KeepAlive, KeyState, Lease, Lock, LockBackend, LockParts, LockRequest, LossCause, MAX_TTL,
     MemoryBackend, NoRuntime, NodeOutcome, NodeReply, Note, PerRuntime, Redlock, RedlockBuilder, Resources,
     RoundReport, Runtime, Semaphore, StaleFence, Token, TokioRuntime, UnlockOutcome, Using, UsingFuture,
-    async_trait, node,
+    async_trait, node, observability,
 };
 pub use redlock_protocol::node_url;
 

@@ -35,6 +35,17 @@ use std::fmt;
 /// written. A lock or other data at `{a}:read-waits` is kept, and blocks new readers of `a` if it has an
 /// expiry. If you store a sorted set at `{a}:read-locks`, the library clears that set when a second reader
 /// of `a` joins.
+///
+/// If a counter's key holds an integer from 1 to 2^53 - 1, the library treats it as a counter and overwrites
+/// it, even if it is your own data.
+///
+/// # Contents
+///
+/// The note's key holds the note in plain text and the first digits of the lock token, for as long as the
+/// lock exists. The reader set exists while there are several readers, and `read-waits` exists while a writer
+/// waits. While readers hold a lock, the lock's own key contains `(shared)` and the last reader's expiry
+/// time. Deleting only the reader set, or running `PERSIST` on the lock's key, can admit a writer beside a
+/// reader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct SideKey<'a> {
     resource: &'a str,

@@ -18,6 +18,10 @@ use crate::{
 ///
 /// The node watches keys over a dedicated RESP3 connection, and sends `CLIENT TRACKING ON` itself. The
 /// server then sends an invalidation message whenever a watched key changes.
+///
+/// Each tracked key takes about 100 bytes on the server, outlives its client, and counts towards `maxmemory`.
+/// Keep `tracking-table-max-keys` (1,000,000 by default) above the number of cached keys plus awaited locks,
+/// because a full table causes false notifications.
 #[derive(Clone)]
 #[allow(clippy::exhaustive_structs, reason = "an adapter must set every field")]
 pub struct Tracking<C> {

@@ -11,6 +11,7 @@
 //! | Reject late writes with fencing tokens | [`RedlockBuilder::fenced`], [`Lock::fence`] |
 //! | Transfer a lock to another process | [`Lock::into_parts`], [`Redlock::from_parts`] |
 //! | Test your code without Redis | [`MemoryBackend`], [`FencedRegister`] |
+//! | Monitor locks | The [`observability`] module |
 //!
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -62,6 +63,7 @@ pub use redlock_core::{
     InvalidToken, KeepAlive, KeyState, Lease, Lock, LockBackend, LockParts, LockRequest, LossCause, MAX_TTL,
     MemoryBackend, NodeOutcome, NodeReply, Note, PerRuntime, Redlock, RedlockBuilder, Resources, RoundReport,
     Runtime, Semaphore, StaleFence, Token, UnlockOutcome, Using, UsingFuture, async_trait, node,
+    observability,
 };
 #[cfg(feature = "tokio")]
 pub use redlock_core::{NoRuntime, TokioRuntime};

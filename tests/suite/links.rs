@@ -58,7 +58,16 @@ fn dead_links(root: &Path, page: &Path) -> Vec<String> {
 }
 
 fn pages(root: &Path) -> Vec<PathBuf> {
-    let folders = ["", "docs", "examples", "redlock-cli", "redlock-core", "redlock-fred", "redlock-redis-rs"];
+    let folders = [
+        "",
+        "docs",
+        "examples",
+        "redlock-cli",
+        "redlock-core",
+        "redlock-fred",
+        "redlock-protocol",
+        "redlock-redis-rs",
+    ];
     let files = folders.iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
     files
         .map(|file| file.unwrap().path())

@@ -374,7 +374,7 @@ pub(crate) enum Orphans {
 /// Warnings point out anything that puts locks at risk. The output may already be out of date when it is
 /// printed, so use `redlock run` if you need mutual exclusion.
 #[derive(Debug, Args)]
-#[command(after_help = help::long(&help::STATUS))]
+#[command(after_help = help::long(&help::STATUS[..1]), after_long_help = help::long(&help::STATUS))]
 pub(crate) struct Status {
     /// Which nodes to ask.
     #[command(flatten)]

@@ -22,7 +22,8 @@ pub(crate) const RUN: [Section; 5] = [
     ("ENVIRONMENT", ENVIRONMENT),
 ];
 
-pub(crate) const STATUS: [Section; 1] = [("EXIT STATUS", STATUS_CODES)];
+pub(crate) const STATUS: [Section; 3] =
+    [("EXIT STATUS", STATUS_CODES), ("OUTPUT", STATUS_OUTPUT), ("JSON", STATUS_JSON)];
 
 pub(crate) const COMPLETIONS: [Section; 1] = [("EXAMPLES", COMPLETION_FILES)];
 
@@ -107,6 +108,37 @@ Exit codes (if several apply, the highest is used):
   75  held: a holder would block a new run; it normally has a majority of the servers, but after a
       restart fewer can be enough
   78  rejected: so many servers rejected the request that no quorum is possible";
+
+const STATUS_OUTPUT: &str = "\
+A server's line contains these facts:
+  votes             the server would vote for a new run with the default TTL of 30s
+  votes in 12s      the server has just started, and would vote after that time
+  promoted replica  the server was a replica, so it can lack the old primary's newest locks
+  append-only file  the file is on; other settings can still make a restart lose locks
+  clock             the server's clock minus the local clock; over 1s causes a warning
+For a held lock, `status` shows the holder and, except for readers, how its job ended. \
+A running client can know of a restart or a failover that `status` cannot see.
+
+A server gets a warning if it has no append-only file (unless you pass --max-ttl), if a lock with a TTL of \
+an hour would have to wait for it, or if it belongs to a Cluster. It also gets a warning if it reports no \
+uptime, unless you pass --unknown-uptime-votes or --trust-restarted-servers, and if it evicts keys, even \
+with --allow-eviction.
+
+To detect a server that refuses writes, `status` writes and removes the key RESOURCE:redlock-status, or \
+redlock:redlock-status if you give no name. It also reads notes, which adds entries to the ACL LOG if the \
+Redis user may not read them.";
+
+const STATUS_JSON: &str = "\
+With --json, unknown values are null, except in resources[].nodes, which omits their keys:
+  exit_code          the exit code
+  quorum, voting     how many servers form a majority, and how many can vote
+  nodes              for each server: name, reachable, votes, no_vote_reason, votes_in_seconds,
+                     version, role, run_id, uptime_seconds, append_only_file, eviction_policy,
+                     clock_skew_ms, clock_skew_bound_ms, warnings
+  resources          for each lock: name, state (free, held, undecided, no_quorum or rejected),
+                     holder, note, nodes
+  resources[].nodes  for each server: node, state (free, held or unknown), holder, remaining_ms,
+                     note, error";
 
 const COMPLETION_FILES: &str = "\
 Examples:

@@ -14,6 +14,8 @@ use crate::{
 /// user. Keep the message to one line that the user can act on, and do not repeat the text of the
 /// [source](Self::with_source). If another client holds the lock, the node returns
 /// [`AcquireReply::Refused`](super::AcquireReply::Refused), not an error.
+///
+#[doc = include_str!("messages.md")]
 #[derive(Clone)]
 pub struct BackendError {
     kind: BackendErrorKind,

@@ -30,7 +30,7 @@ fn start(servers: &[Server], mode: &str, script: &str) -> (Process, String, Stri
 }
 
 fn script_from_the_manual() -> String {
-    let section = paragraphs(include_str!("../../../docs/command-processes.md"), "Kill modes").concat();
+    let section = paragraphs(include_str!("../../../redlock-cli/README.md"), "Kill modes").concat();
     inline_code(&section).find(|code| code.contains("./worker")).unwrap().to_owned()
 }
 

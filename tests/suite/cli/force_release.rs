@@ -96,4 +96,4 @@ fn has_started(client: &Process) -> bool {
 }
 
 const PAGE: &str = include_str!("../../../docs/command-recipes.md");
-const KEY: &str = "nightly-report";
+const KEY: &str = "locks:nightly-report";

@@ -1,7 +1,7 @@
 //! Tests which processes of a job (the command and its descendants) are stopped, for each way in which the
 //! job can end. The main test starts a job with one process of every kind, ends it, and compares the
-//! survivors with a table that follows `docs/command-processes.md`. The other tests cover special cases of
-//! finding and stopping processes.
+//! survivors with a table that follows `docs/command.md`. The other tests cover special cases of finding and
+//! stopping processes.
 
 use std::{fs, iter, path::Path, process::Command, sync::Mutex};
 

@@ -145,7 +145,8 @@ const KINDS: [(&str, u32, MakeRequest); 6] = [
     ("semaphore", 2, |redlock, ttl| redlock.semaphore("x", 100).lock(ttl)),
 ];
 
-/// Checks the formula under "How long a call can take" in `docs/options.md`, with the default options.
+/// Checks the formula under "How long a call can take" in the docs of `LockRequest`, with the default
+/// options.
 #[test]
 fn call_to_unresponsive_servers_ends_within_the_documented_bound() {
     let longest_delay = ms(300);

@@ -1,6 +1,6 @@
-//! Tests the recipe "Serving waiters in FIFO order" from docs/recipes.md. This file contains a copy of the
-//! recipe's code. The tests check that the copy matches the page, that 15 waiters acquire the lock in the
-//! order in which they arrived, and that a distant worker does not starve.
+//! Tests the recipe of examples/fifo.rs. This file contains a copy of the recipe's code. The tests check that
+//! the copy matches the page, that 15 waiters acquire the lock in the order in which they arrived, and that a
+//! distant worker does not starve.
 
 use std::{cell::RefCell, time::Duration};
 
@@ -38,7 +38,7 @@ async fn lock_in_order(redlock: &Redlock, name: &str, ttl: Duration) -> Result<L
 
 #[test]
 fn fifo_recipe_serves_separate_managers_in_order_of_arrival() {
-    assert_recipe_is_printed(include_str!("fifo_recipe.rs"), include_str!("../../../docs/recipes.md"));
+    assert_recipe_is_printed(include_str!("fifo_recipe.rs"), include_str!("../../../examples/fifo.rs"));
 
     Harness::new(3).test(async |harness| {
         for node in &harness.nodes {

@@ -52,7 +52,7 @@ fn using_fails_if_blocking_work_outlasts_the_lock() {
     );
 }
 
-/// docs/options.md promises that a batch that stops at an invalid lease cannot look complete.
+/// The docs of `Redlock` promise that a batch that stops at an invalid lease cannot look complete.
 #[test]
 fn work_that_stops_at_an_invalid_lease_does_not_succeed() {
     for max_hold in [ms(500), s(60)] {

@@ -1,5 +1,5 @@
-//! Tests the recipe "Acquiring several locks from a pool" from docs/sharing.md, with one server down. Each
-//! client has its own lock manager, as separate processes do.
+//! Tests the recipe of examples/pool.rs, with one server down. Each client has its own lock manager, as
+//! separate processes do.
 
 use std::{cell::RefCell, collections::BTreeSet, time::Duration};
 
@@ -32,7 +32,7 @@ async fn lock_pool(redlock: &Redlock) -> Result<KeepAlive, Error> {
 
 #[test]
 fn pool_recipe_matches_the_page() {
-    assert_recipe_is_printed(include_str!("pool_recipe.rs"), include_str!("../../../docs/sharing.md"));
+    assert_recipe_is_printed(include_str!("pool_recipe.rs"), include_str!("../../../examples/pool.rs"));
 }
 
 /// The collector waits for `a` for longer than the TTL, and maintenance blocks new readers of `pool`

@@ -1,5 +1,8 @@
 //! Tests the procedures in `docs/restarts.md` that stop one server after another: restarts and replacements.
 //! Each node comes back without the keys of the running jobs, and only a successful extension restores them.
+//!
+//! The pause lasts for three TTLs because a waiting client's attempts delay the restoration of a key,
+//! especially on busy or distant servers.
 
 use std::time::Duration;
 

@@ -500,7 +500,7 @@ fn unlimited_retries_stop_on_permanent_errors_from_a_majority_even_with_a_node_d
     });
 }
 
-/// Checks the worst-case durations that `docs/options.md` gives for the default retry settings.
+/// Checks the worst-case durations that the docs of `LockRequest` give for the default retry settings.
 #[test]
 fn default_call_takes_at_most_five_node_timeouts_plus_retry_delays() {
     for (ttl, node_timeout, at_most) in [(10, 500, 3_400), (30, 1_500, 8_400), (60, 2_000, 10_900)] {

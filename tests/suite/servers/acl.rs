@@ -1,5 +1,5 @@
-//! Checks the ACL permissions that `docs/servers.md` lists for a Redis user. The tests create a user named
-//! `locker` on real servers and verify that the listed permissions are sufficient, that each of them is
+//! Checks the ACL permissions that redlock-protocol's README lists for a Redis user. The tests create a user
+//! named `locker` on real servers and verify that the listed permissions are sufficient, that each of them is
 //! necessary, and that a missing permission is reported with the server's error message.
 
 use std::{assert_matches, time::Duration};
@@ -20,7 +20,7 @@ use rstest::rstest;
 
 const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
-/// The commands that `docs/servers.md` tells operators to grant.
+/// The commands that redlock-protocol's README tells operators to grant.
 const COMMANDS: [&str; 7] = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+info"];
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 

@@ -1,5 +1,5 @@
-//! Tests the sample in the section "Batches" of docs/options.md. It needs real servers, because whether a
-//! batch yields depends on how the client library delivers replies.
+//! Tests the sample in the section "Batches" of the docs of `Redlock`. It needs real servers, because whether
+//! a batch yields depends on how the client library delivers replies.
 
 use std::{assert_matches, cell::Cell, future::pending, sync::Mutex, thread, time::Duration};
 
@@ -36,7 +36,10 @@ async fn run_batch<F: Future<Output = ()>>(
 
 #[test]
 fn batch_recipe_matches_the_page() {
-    assert_recipe_is_printed(include_str!("batch_recipe.rs"), include_str!("../../../docs/options.md"));
+    assert_recipe_is_printed(
+        include_str!("batch_recipe.rs"),
+        include_str!("../../../redlock-core/src/redlock/many_calls.md"),
+    );
 }
 
 #[rstest]

@@ -1,5 +1,5 @@
-//! Tests the advice on making a batch yield on tokio, from docs/options.md. The test needs real servers,
-//! because whether a batch yields depends on how the client library delivers replies.
+//! Tests the advice on making a batch yield on tokio, from the docs of `Redlock`. The test needs real
+//! servers, because whether a batch yields depends on how the client library delivers replies.
 
 use std::{
     assert_matches,
@@ -20,7 +20,8 @@ use crate::{
 /// The test counts the items that run after the loss instead of measuring time, so a slow machine passes too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn using_stops_a_busy_batch_over_redis_rs() {
-    let advice = paragraphs(include_str!("../../../docs/options.md"), "Batches").concat();
+    let page = include_str!("../../../redlock-core/src/redlock/many_calls.md");
+    let advice = ["Batches", "Cancelling a batch"].map(|it| paragraphs(page, it).concat()).concat();
     assert!(advice.contains(&format!("at most {WIDTH} calls at once")));
     assert!(advice.contains("begin each future with `tokio::task::coop::consume_budget().await`"));
     let server = Server::start();

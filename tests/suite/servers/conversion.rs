@@ -16,13 +16,19 @@ fn running_job_other_user_and_data_survive_the_conversion() {
     let mut config = vec!["requirepass OLD_PASSWORD"];
     let mut server = Server::start_with_config(config[0], "default", "OLD_PASSWORD");
     server.command::<()>(&["SET", "shop:cart", "socks"]);
-    server.command::<()>(&["SAVE"]);
     let (mut login, mut job) = ("default:OLD_PASSWORD", None);
 
     for step in paragraphs(PAGE, "A server that has data").iter().filter(|text| is_step(text)) {
-        if step.contains("`ACL SETUSER`") {
+        if step.contains("Run `BGSAVE`") {
+            server.command::<String>(&["BGSAVE"]);
+            wait_until("the snapshot is complete", || shows_the_awaited_fields(&server, "rdb_"));
+            let backup = fs::read(server.folder().join("dump.rdb")).unwrap();
+            assert!(String::from_utf8_lossy(&backup).contains("socks"), "the backup lacks the newest key");
+        } else if step.contains("List the key prefixes") {
+            assert_eq!(server.command::<Vec<String>>(&["KEYS", "*"]), ["shop:cart"]);
+        } else if step.contains("`ACL SETUSER`") {
             let users = create_users(&server, step);
-            if step.contains("[make all these users permanent]") {
+            if step.contains("Add the same `user` lines") {
                 config.extend(users);
                 server.write_config(&config.join("\n"));
             }
@@ -34,21 +40,25 @@ fn running_job_other_user_and_data_survive_the_conversion() {
         {
             // The job runs through the remaining steps, with the login that the clients have by now.
             job = Some(start_job(&server, login));
-            assert!(!shows_the_awaited_fields(&server), "the page's check must not pass before this step");
+            assert!(
+                !shows_the_awaited_fields(&server, "aof_"),
+                "the page's check must not pass before this step"
+            );
             server.command::<()>(&command.split(' ').collect::<Vec<_>>());
         } else if step.contains("`INFO persistence`") {
-            wait_until("the append-only file is complete", || shows_the_awaited_fields(&server));
-            config.extend(step.contains("make `appendonly yes` permanent").then_some("appendonly yes"));
+            wait_until("the append-only file is complete", || shows_the_awaited_fields(&server, "aof_"));
+            config.extend(
+                step.contains("add `appendonly yes` to the configuration file").then_some("appendonly yes"),
+            );
             server.write_config(&config.join("\n"));
             // An unplanned restart must not turn the append-only file off again.
             server.restart();
         } else if step.contains("[configuration block]") {
-            assert!(shows_the_awaited_fields(&server), "the append-only file is off or incomplete");
-            if step.contains("exactly once") {
-                config.retain(|line| !line.starts_with("user "));
+            assert!(shows_the_awaited_fields(&server, "aof_"), "the append-only file is off or incomplete");
+            for user in inline_code(step) {
+                config.retain(|line| !line.starts_with(&format!("user {user} ")));
             }
-            config.push(code_block(PAGE, "Settings"));
-            config.extend(step.contains(OTHER_USERS).then_some(SHOP_USER));
+            config.push(code_block(PRODUCTION, "Three servers"));
             server.write_config(&config.join("\n"));
         } else {
             assert!(step.contains("[Restart the server]"), "the test cannot follow this step: {step}");
@@ -68,8 +78,8 @@ fn running_job_other_user_and_data_survive_the_conversion() {
 /// Creates the users that `step` names, and returns the lines that declare them in a configuration file.
 fn create_users(server: &Server, step: &str) -> Vec<&'static str> {
     let is_named = |line: &&str| inline_code(step).any(|name| line.starts_with(&format!("user {name} on ")));
-    let mut users: Vec<&str> = code_block(PAGE, "Settings").lines().filter(is_named).collect();
-    users.extend(step.contains(OTHER_USERS).then_some(SHOP_USER));
+    let mut users: Vec<&str> = code_block(PRODUCTION, "Three servers").lines().filter(is_named).collect();
+    users.extend(step.contains(OTHER_USERS).then(|| code_block(PAGE, "Permissions").trim()));
     for line in &users {
         let rules: Vec<&str> = line.split(' ').skip(1).collect();
         server.command::<()>(&[&["ACL", "SETUSER"], &rules[..]].concat());
@@ -77,11 +87,11 @@ fn create_users(server: &Server, step: &str) -> Vec<&'static str> {
     users
 }
 
-/// Returns whether `INFO persistence` shows every field that the page tells the reader to wait for.
-fn shows_the_awaited_fields(server: &Server) -> bool {
+/// Returns whether `INFO persistence` shows the fields with this `prefix` that the page says to wait for.
+fn shows_the_awaited_fields(server: &Server, prefix: &str) -> bool {
     let info: String = server.command(&["INFO", "persistence"]);
     let section = paragraphs(PAGE, "A server that has data").concat();
-    let mut fields = inline_code(&section).filter(|code| code.starts_with("aof_"));
+    let mut fields = inline_code(&section).filter(|code| code.starts_with(prefix));
     fields.all(|field| info.lines().any(|line| line == field))
 }
 
@@ -105,6 +115,6 @@ fn assert_job_survives(server: &Server, mut job: Process) {
 }
 
 const PAGE: &str = include_str!("../../../docs/servers.md");
-/// The words with which the page refers to users such as `SHOP_USER`.
+const PRODUCTION: &str = include_str!("../../../docs/production.md");
+/// The words with which the page refers to users such as `shop`.
 const OTHER_USERS: &str = "other applications' users";
-const SHOP_USER: &str = "user shop on >SHOP_PASSWORD ~shop:* +@all -@dangerous +role";

@@ -197,7 +197,7 @@ async fn counter_shares_the_cluster_slot_of_its_resource() {
     }
 }
 
-/// The commands that `docs/servers.md` tells operators to grant for fenced locks.
+/// The commands that redlock-protocol's README tells operators to grant for fenced locks.
 const COMMANDS: [&str; 7] = ["+eval", "+get", "+set", "+del", "+pexpire", "+pttl", "+time"];
 /// The ACL key patterns for the lock keys and for their counters.
 const PATTERNS: [&str; 2] = ["~locks:*", "~{locks:*"];

@@ -1,7 +1,7 @@
-//! Starts a server with the configuration block of docs/servers.md, and checks what the page promises for it.
-//! Each test of locks uses one server, so that no other server can hide a lost key.
+//! Starts a server with the configuration block of docs/production.md, and checks what the manual promises
+//! for it. Each test of locks uses one server, so that no other server can hide a lost key.
 
-use std::{assert_matches, time::Duration};
+use std::{assert_matches, slice, time::Duration};
 
 use redlock_core::{Error, UnlockOutcome};
 use redlock_tests::harness::{
@@ -72,6 +72,45 @@ fn lock_and_note_of_the_command_survive_a_crash() {
 }
 
 #[test]
+fn block_without_persistence_lets_the_command_lock_with_max_ttl() {
+    let server = Server::start_with_config(
+        code_block(SERVERS, "Servers without persistence"),
+        "admin",
+        "ADMIN_PASSWORD",
+    );
+    let url = format!("redis://locker:LOCKER_PASSWORD@{}", server.address());
+    let line = CommandLine::without_nodes("run --fenced --max-ttl 3s --ttl 3s --wait 30s locks:job -- true");
+    let job = line.variable("REDLOCK_NODES", &url).finish();
+    assert_eq!(job.code, 0, "{job:?}");
+    assert_nothing_was_denied(&server);
+}
+
+/// The server has an address that does not count as local, so that the restart guard applies.
+#[test]
+fn rewrite_after_a_crash_makes_new_clients_wait_only_until_the_ttl_has_passed() {
+    let mut server = Server::start_elsewhere(&["--appendonly", "yes", "--appendfsync", "always"]);
+    server.command::<()>(&["SET", "data", "1"]);
+    server.restart();
+    let run = |options: &str| {
+        CommandLine::new(slice::from_ref(&server), &format!("run {options} x -- true")).finish().code
+    };
+    assert_eq!(run("--ttl 10m --wait 20s"), 0);
+    wait_until("the pause has ended", || server.info("server", "uptime_in_seconds") >= 5.0);
+    server.command::<String>(&["BGREWRITEAOF"]);
+    assert_eq!((run("--ttl 10m --wait 1s"), run("--ttl 3s --no-wait")), (69, 0));
+}
+
+#[test]
+fn recipes_for_the_command_use_names_that_the_block_allows() {
+    let page = include_str!("../../../docs/command-recipes.md");
+    let lines = page.split("```").skip(1).step_by(2).flat_map(str::lines);
+    let starts = lines.filter_map(|line| line.split_once(" -- ").or(line.split_once(r#", "--""#)));
+    let names: Vec<_> =
+        starts.map(|(start, _)| start.rsplit(' ').next().unwrap().trim_matches('"')).collect();
+    assert!(names.len() >= 5 && names.iter().all(|name| name.starts_with("locks:")), "{names:?}");
+}
+
+#[test]
 fn client_without_a_password_is_refused() {
     let (server, _) = start();
     let mut connection = server.client().get_connection().unwrap();
@@ -84,8 +123,7 @@ fn client_without_a_password_is_refused() {
 #[test]
 fn block_passes_the_printed_check_which_notices_a_missing_append_only_file() {
     let (server, url) = start();
-    let advice = advice_with("`redlock status --strict");
-    let check = inline_code(&advice).find_map(|code| code.strip_prefix("redlock ")).unwrap();
+    let check = PAGE.lines().find_map(|line| line.strip_prefix("redlock ")).unwrap();
     let run = || CommandLine::without_nodes(check).variable("REDLOCK_NODES", &url).finish();
     // The check has a short timeout, which a busy machine can exceed.
     assert!(soon(|| run().code == 0), "{:?}", run());
@@ -103,7 +141,8 @@ fn locker_may_not_sort_with_the_block_or_with_the_table_of_permissions() {
     let sort = || error_code(&url, "SORT locks:list");
     assert_eq!(sort().as_deref(), Some("NOPERM"));
 
-    let row = PAGE.lines().find(|line| line.starts_with("| [read-write locks]")).unwrap();
+    let table = include_str!("../../../redlock-protocol/README.md");
+    let row = table.lines().find(|line| line.starts_with("| read-write locks")).unwrap();
     let rules: Vec<&str> = inline_code(row).flat_map(str::split_whitespace).collect();
     server.command::<()>(&[&["ACL", "SETUSER", "locker", "-@all"], &rules[..]].concat());
     assert_eq!(sort().as_deref(), Some("NOPERM"));
@@ -129,7 +168,8 @@ fn rule_for_other_applications_allows_role() {
 
 #[test]
 fn replica_synchronizes_and_sentinel_fails_over_with_the_printed_logins() {
-    let advice = advice_with("**Replicas and Sentinels");
+    let advice =
+        paragraphs(include_str!("../../../docs/hosting.md"), "Logins for replicas and Sentinels").concat();
     assert!(advice.contains("on every server, including the primary"));
     let (mut for_servers, mut for_sentinel) = (String::new(), String::new());
     for setting in inline_code(&advice).filter(|code| *code != "admin") {
@@ -140,7 +180,7 @@ fn replica_synchronizes_and_sentinel_fails_over_with_the_printed_logins() {
             for_servers += &format!("{setting} {value}\n");
         }
     }
-    let config = format!("{}{for_servers}repl-diskless-sync-delay 0\n", code_block(PAGE, "Settings"));
+    let config = format!("{}{for_servers}repl-diskless-sync-delay 0\n", code_block(PAGE, "Three servers"));
     let servers = [(); 2].map(|()| Server::start_with_config(&config, "admin", "ADMIN_PASSWORD"));
     servers[0].command::<()>(&["SET", "locks:job", "holder"]);
     servers[1].command::<()>(&["REPLICAOF", "127.0.0.1", &servers[0].port().to_string()]);
@@ -174,24 +214,16 @@ fn server_writes_to_disk_before_it_replies() {
 
 /// Starts the server, and returns it with the URL for its clients.
 fn start() -> (Server, String) {
-    let server = Server::start_with_config(code_block(PAGE, "Settings"), "admin", "ADMIN_PASSWORD");
+    let server = Server::start_with_config(code_block(PAGE, "Three servers"), "admin", "ADMIN_PASSWORD");
     let url = format!("redis://locker:LOCKER_PASSWORD@{}", server.address());
     (server, url)
 }
 
-/// Creates a user whose rules end as the page advises for other applications, and returns that user's URL.
+/// Creates the user that the manual advises for other applications, and returns that user's URL.
 fn add_other_application(server: &Server) -> String {
-    let advice = advice_with("**Deleted keys.**");
-    let rules = inline_code(&advice).find(|code| code.starts_with('-')).expect("the page should name a rule");
-    let command = format!("ACL SETUSER shop on >secret ~shop:* +@all {rules}");
-    server.command::<()>(&command.split(' ').collect::<Vec<_>>());
-    format!("redis://shop:secret@{}", server.address())
-}
-
-/// Returns the paragraph of the section "Settings" that contains `text`.
-fn advice_with(text: &str) -> String {
-    let advice = paragraphs(PAGE, "Settings").into_iter().find(|paragraph| paragraph.contains(text));
-    advice.unwrap_or_else(|| panic!("the section lacks {text}"))
+    let rules: Vec<_> = code_block(SERVERS, "Permissions").split_whitespace().skip(1).collect();
+    server.command::<()>(&[&["ACL", "SETUSER"], &rules[..]].concat());
+    format!("redis://shop:SHOP_PASSWORD@{}", server.address())
 }
 
 /// Runs `command` with the login in `url`, and returns the code of the server's error, if there is one.
@@ -206,6 +238,7 @@ fn assert_nothing_was_denied(server: &Server) {
     assert_eq!(server.command::<Vec<redis::Value>>(&["ACL", "LOG"]), []);
 }
 
-const PAGE: &str = include_str!("../../../docs/servers.md");
+const PAGE: &str = include_str!("../../../docs/production.md");
+const SERVERS: &str = include_str!("../../../docs/servers.md");
 const TTL: Duration = Duration::from_mins(10);
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,5 +1,6 @@
-//! Checks that `docs/connections.md` correctly lists the commands that each lock operation sends to a server.
-//! The test records the commands with `MONITOR`, and compares them with the rows of the page's table.
+//! Checks that the adapters' `connections.md` correctly lists the commands that each lock operation sends to
+//! a server. The test records the commands with `MONITOR`, and compares them with the rows of the page's
+//! table.
 
 use std::{future::IntoFuture, time::Duration};
 
@@ -7,7 +8,7 @@ use redlock_core::{Lock, LockRequest, Note, Redlock, UnlockOutcome};
 use redlock_tests::harness::server::{Server, manager};
 
 const TTL: Duration = Duration::from_mins(1);
-const PAGE: &str = include_str!("../../../docs/connections.md");
+const PAGE: &str = include_str!("../../../redlock-redis-rs/src/connections.md");
 
 /// A function that turns a plain request into a request for a particular kind of lock.
 type Kind = fn(LockRequest) -> LockRequest;
@@ -36,7 +37,7 @@ async fn commands_sent_to_a_server_match_the_documentation() {
     let assert_documented = |what: &str, names: &[String]| {
         let start = format!("| {what} | `");
         let row = PAGE.lines().find_map(|line| line.strip_circumfix(&start, "` |"));
-        let row = row.unwrap_or_else(|| panic!("docs/connections.md has no row for {what}"));
+        let row = row.unwrap_or_else(|| panic!("connections.md has no row for {what}"));
         // The page lists the commands for Redis 8.4 and later. Redis 6.2 gets `EVAL` instead of `SET` and
         // `EVALSHA`, and its `MONITOR` does not show `HELLO` and `CLIENT`.
         let for_this_server = |name| match name {

@@ -17,7 +17,7 @@ use redlock_tests::{
 const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 const ADAPTERS: [Adapter; 2] = [Adapter::RedisRs, Adapter::Fred];
-/// The ACL permissions that `docs/servers.md` lists for shared locks.
+/// The ACL permissions that redlock-protocol's README lists for shared locks.
 const PERMISSIONS: &str = "+eval +get +set +del +pexpire +pttl +info +@sortedset -sort ~locks:* ~{locks:*";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

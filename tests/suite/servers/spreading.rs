@@ -93,7 +93,7 @@ async fn try_reads_with_the_documented_command(#[values(RedisRs, Fred)] adapter:
     servers[2].command::<()>(&["SET", "x", "competitor"]);
     let mut monitor = servers[0].monitor();
     let _lock = redlock.lock("x", TTL).await.unwrap();
-    let page = include_str!("../../../docs/connections.md").replace('\n', " ");
+    let page = include_str!("../../../redlock-redis-rs/src/connections.md").replace('\n', " ");
     for _ in 0..3 {
         let command = monitor.until(r#"lua] "PTTL" "x""#).pop().unwrap();
         assert!(page.contains(&format!("reads the keys on the other servers with `{command}`")), "{command}");
