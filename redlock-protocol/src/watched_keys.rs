@@ -245,10 +245,7 @@ impl<W> Default for WatchedKeys<W> {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        collections::VecDeque,
-        time::{Duration, Instant},
-    };
+    use std::collections::VecDeque;
 
     use proptest::prelude::*;
 
@@ -383,14 +380,18 @@ mod tests {
         assert!(keys.is_empty() && keys.unread.is_empty());
     }
 
-    /// Handling all events takes a fraction of a second. An implementation that scanned all of the watch's
-    /// keys for each event would take minutes, and would miss the test's deadline.
+    /// Handling all events takes a few seconds of CPU time. An implementation that scanned all of the watch's
+    /// keys for each event would take minutes. Other load on the machine does not count.
     #[test]
+    #[cfg(unix)]
     fn watch_of_many_keys_takes_linear_time_in_any_order_of_events() {
+        use rustix::time::{ClockId, clock_gettime};
+
         const KEYS: usize = 30_000;
         let names: Resources = (0..KEYS).map(|number| format!("{number:05}")).collect();
         let orders: [fn(usize) -> usize; 2] = [|step| step, |step| KEYS - 1 - step];
-        let deadline = Instant::now() + Duration::from_secs(30);
+        let cpu_seconds = || clock_gettime(ClockId::ThreadCPUTime).tv_sec;
+        let deadline = cpu_seconds() + 30;
         for (order, eager) in orders.into_iter().flat_map(|order| [(order, false), (order, true)]) {
             let mut keys = WatchedKeys::default();
             keys.add(&names, eager, 1);
@@ -398,7 +399,7 @@ mod tests {
             let mut for_each_key = |event: fn(&mut WatchedKeys<u8>, &str) -> Vec<u8>| {
                 keys.take_unread(KEYS);
                 (0..KEYS).find(|step| {
-                    assert!(Instant::now() < deadline, "the time per event grows with the number of keys");
+                    assert!(cpu_seconds() < deadline, "the time per event grows with the number of keys");
                     !event(&mut keys, &names.as_slice()[order(*step)]).is_empty()
                 })
             };

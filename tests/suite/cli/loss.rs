@@ -256,17 +256,23 @@ fn watchdog_stops_the_command_when_redlock_is_killed() {
     assert!(soon(|| servers.iter().all(|server| server.get("x").is_none())), "the lock did not expire");
 }
 
+/// A trap would need CPU time between SIGTERM and SIGKILL. This command has none, so the kernel records the
+/// first signal as its exit status, which the suspended `redlock` leaves in `/proc`.
 #[test]
 fn watchdog_stops_the_command_before_expiry_when_redlock_is_suspended() {
     let servers = Server::start_some(3);
-    let mut process = start(&servers, "--ttl 9s", SURVIVES_SIGTERM, "beat");
-    let background = process.wait_for("background");
+    let script = r#"sh -c 'trap "" TERM; while :; do echo beat >>beat; sleep 0.1; done' & echo $! >background
+        echo $$ >up; exec sleep 60"#;
+    let mut process = start(&servers, "--ttl 9s", script, "beat");
+    let (command, background) = (process.wait_for("up"), process.wait_for("background"));
     let stopped = SystemTime::now();
     process.signal(Signal::STOP);
     assert!(soon(|| !is_running(&background)), "the background process is still running");
     let time_alive = time_alive_since(&process, stopped);
     assert!(time_alive < TTL, "{time_alive:?}");
-    assert_eq!(process.read("term"), "term\n", "{}", process.err());
+    assert!(soon(|| !is_running(&command)));
+    let stat = fs::read_to_string(format!("/proc/{command}/stat")).unwrap();
+    assert_eq!(stat.split_whitespace().nth(51), Some("15"), "SIGTERM should come first: {}", process.err());
     process.signal(Signal::CONT);
     let ended = process.wait();
     assert_eq!(ended.code, 79, "{}", ended.err);
