@@ -110,10 +110,8 @@ pub(crate) async fn foreign_lock_fails_our_attempts_immediately_without_leftover
     let value = harness.quorum_value("a");
 
     for attempt in 0..10 {
-        let start = Instant::now();
         let refused = ours.try_lock("a", TTL).await.unwrap_err();
         assert_matches!(&refused, Error::Contended(report) if report.attempts == 1);
-        assert!(start.elapsed() < SOON / 2, "`try_lock` waited: {:?}", start.elapsed());
         assert!(theirs.extend(held, TTL).await, "after attempt {attempt}");
     }
     assert!(

@@ -160,10 +160,14 @@ fn run_exits_with_75_by_default_if_another_client_keeps_holding_the_lock() {
         ("-n -E 7", 7, ms(0)),
         ("-n -E 0", 0, ms(0)),
     ] {
+        let requests = || ["set", "eval", "evalsha"].map(|name| servers[0].calls(name)).iter().sum::<u64>();
+        let before = requests();
         let ended = CommandLine::new(&servers, &format!("run {options} x")).script("echo ran").finish();
         assert_eq!((ended.code, ended.out.as_str()), (code, ""), "{options}");
         assert!(ended.err.contains(r#""x" is held by another client"#), "{}", ended.err);
-        assert!(ended.took >= min_wait && ended.took < ms(5_000), "{options}: {:?}", ended.took);
+        assert!(ended.took >= min_wait, "{options}: {:?}", ended.took);
+        // Retrying for the 5 s that an outage gets would take 50 attempts.
+        assert!(requests() - before < 40, "{options}: {}", requests() - before);
     }
     let ended = CommandLine::new(&servers, "run --quiet --no-wait x").script("echo ran").finish();
     assert_eq!((ended.code, ended.err.as_str()), (75, ""));
@@ -538,10 +542,10 @@ fn environment_variable_with_the_lock_names_is_omitted_if_it_is_too_long() {
 #[test]
 fn command_that_exceeds_its_time_limit_is_stopped_with_exit_code_124() {
     let servers = Server::start_some(3);
-    let ended = CommandLine::new(&servers, "run --at-most 500ms x").script("sleep 20").finish();
-    assert_eq!(ended.code, 124, "{}", ended.err);
+    let ended = CommandLine::new(&servers, "run --at-most 500ms x").script("sleep 60 && echo ran").finish();
+    assert_eq!((ended.code, ended.out.as_str()), (124, ""), "{}", ended.err);
     assert!(ended.err.contains("the --at-most time limit was reached"), "{}", ended.err);
-    assert!((500..10_000).contains(&ended.took.as_millis()), "{:?}", ended.took);
+    assert!(ended.took.as_millis() >= 500, "{:?}", ended.took);
     assert!(is_released(&servers, "x"));
 }
 

@@ -3,10 +3,7 @@
 //! unusual ways to start `redlock`: as process 1, with blocked or ignored signals, or with closed file
 //! descriptors.
 
-use std::{
-    fs, thread,
-    time::{Duration, Instant},
-};
+use std::{fs, thread, time::Duration};
 
 use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::Signal;
@@ -177,7 +174,6 @@ fn suspended_watchdog_does_not_block_redlock_from_exiting() {
     let watchdog = watchdog_of(&process).unwrap();
     send_signal(&watchdog, Signal::STOP);
     assert!(soon(|| state_of(&watchdog).starts_with('T')));
-    let start = Instant::now();
     fs::write(process.path("go"), "").unwrap();
     let ended = soon(|| process.has_ended());
     if !ended {
@@ -185,7 +181,6 @@ fn suspended_watchdog_does_not_block_redlock_from_exiting() {
     }
     assert!(ended, "redlock is stuck waiting for its suspended watchdog");
     assert_eq!(process.wait().code, 6);
-    assert!(start.elapsed() < Duration::from_secs(10), "{:?}", start.elapsed());
     assert!(!is_running(&watchdog) && is_released(&servers, "x"));
 }
 

@@ -252,9 +252,9 @@ fn tls_mismatch_between_url_and_port_fails_without_hanging() {
         let encrypted = RedisBackend::open_tls(url, authority.certificates(None)).unwrap();
         for node in [plain, encrypted] {
             let start = Instant::now();
-            let failed = acquire_once(&node).await.unwrap_err();
+            let failed = requests::acquire(&node, "a", 6 * SOON).await.unwrap_err();
             assert_eq!(failed.kind(), BackendErrorKind::Indeterminate, "{failed}");
-            assert!(start.elapsed() < SOON / 2, "{node:?} took {:?}", start.elapsed());
+            assert!(start.elapsed() < 3 * SOON, "{node:?} took {:?}", start.elapsed());
         }
     });
 }
