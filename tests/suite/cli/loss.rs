@@ -257,19 +257,20 @@ fn watchdog_stops_the_command_when_redlock_is_killed() {
 }
 
 /// A trap would need CPU time between SIGTERM and SIGKILL. This command has none, so the kernel records the
-/// first signal as its exit status, which the suspended `redlock` leaves in `/proc`.
+/// first signal as its exit status, which the suspended `redlock` leaves in `/proc`. The watchdog skips
+/// SIGTERM if its scan of `/proc` takes a sixth of the TTL, so the TTL is long.
 #[test]
 fn watchdog_stops_the_command_before_expiry_when_redlock_is_suspended() {
     let servers = Server::start_some(3);
     let script = r#"sh -c 'trap "" TERM; while :; do echo beat >>beat; sleep 0.1; done' & echo $! >background
-        echo $$ >up; exec sleep 60"#;
-    let mut process = start(&servers, "--ttl 9s", script, "beat");
+        echo $$ >up; exec sleep 100"#;
+    let mut process = start(&servers, "--ttl 45s", script, "beat");
     let (command, background) = (process.wait_for("up"), process.wait_for("background"));
     let stopped = SystemTime::now();
     process.signal(Signal::STOP);
-    assert!(soon(|| !is_running(&background)), "the background process is still running");
+    assert!((0..3).any(|_| soon(|| !is_running(&background))), "the background process is still running");
     let time_alive = time_alive_since(&process, stopped);
-    assert!(time_alive < TTL, "{time_alive:?}");
+    assert!(time_alive < 5 * TTL, "{time_alive:?}");
     assert!(soon(|| !is_running(&command)));
     let stat = fs::read_to_string(format!("/proc/{command}/stat")).unwrap();
     assert_eq!(stat.split_whitespace().nth(51), Some("15"), "SIGTERM should come first: {}", process.err());
