@@ -100,7 +100,9 @@ fn switch_gives_two_holders(edit: impl FnOnce(&str) -> String) -> bool {
     assert_eq!(new.get("x"), None);
     assert!(status(&url).out.contains("promoted"));
     new.command::<()>(&["CONFIG", "RESETSTAT"]);
-    assert!(!status(&url).out.contains("promoted"));
+    // Redis 6.2 lacks the statistic that shows a promotion, so it has nothing to reset.
+    let has_statistic = new.command::<String>(&["INFO", "stats"]).contains("total_net_repl_input_bytes");
+    assert_eq!(status(&url).out.contains("promoted"), !has_statistic);
     overlaps
 }
 

@@ -14,7 +14,8 @@ local function literal(value)
   for key, field in pairs(value) do fields = fields .. '[' .. literal(key) .. ']=' .. literal(field) .. ',' end
   return '{' .. fields .. '}'
 end
-return literal({pcall(redis[ARGV[1] ], unpack(ARGV, 2))})]]
+if ARGV[1] == 'pcall' then return literal({true, redis.pcall(unpack(ARGV, 2))}) end
+return literal({pcall(redis.acl_check_cmd, unpack(ARGV, 2))})]]
 
 local function resp(value)
   if not value then return '$-1\r\n' end

@@ -97,6 +97,7 @@ fn rewrite_after_a_crash_makes_new_clients_wait_only_until_the_ttl_has_passed() 
     assert_eq!(run("--ttl 10m --wait 20s"), 0);
     wait_until("the pause has ended", || server.info("server", "uptime_in_seconds") >= 5.0);
     server.command::<String>(&["BGREWRITEAOF"]);
+    wait_until("the rewrite has ended", || server.info("persistence", "aof_last_rewrite_time_sec") >= 0.0);
     assert_eq!((run("--ttl 10m --wait 1s"), run("--ttl 3s --no-wait")), (69, 0));
 }
 

@@ -110,7 +110,7 @@ async fn new_shard_of_a_cluster_waits_although_it_has_a_file(
 /// A second round trip would have to fit into the same node timeout, which a distant shard can miss.
 #[rstest]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn first_lock_on_a_shard_takes_one_request(
+async fn first_lock_on_a_shard_of_a_cluster_takes_one_request(
     #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
 ) {
     let cluster = Cluster::start_stable(2);
