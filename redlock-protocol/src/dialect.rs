@@ -51,17 +51,16 @@ struct State {
     /// The native command that releases a lock, if the server denies scripts.
     fallback: Option<Removal>,
     offered_removal: Trial,
+    /// How many releases have removed their keys, up to `SCRIPTED_RELEASES`.
+    removed: u8,
 }
 
 /// What is known about the release command that a probe has found. A proxy can pass the probe's script, and
 /// still refuse the command or close the connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Trial {
-    /// The script has not removed a key yet. A process that releases only one lock, such as `redlock run`,
-    /// would gain nothing from the command, and would pay for a failed trial every time.
     #[default]
-    NotDue,
-    Due,
+    Open,
     Passed,
     Failed,
 }
@@ -137,11 +136,12 @@ impl Dialect {
         F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
-        let State { fallback, offered_removal: trial } = *self.state();
-        let offered =
-            server.removal().filter(|_| may_be_native && matches!(trial, Trial::Due | Trial::Passed));
+        let State { fallback, offered_removal: trial, removed } = *self.state();
+        let offered = server
+            .removal()
+            .filter(|_| may_be_native && removed >= SCRIPTED_RELEASES && trial != Trial::Failed);
         let first = offered.or(fallback.filter(|_| may_be_native));
-        let is_trial = offered.is_some() && trial == Trial::Due;
+        let is_trial = offered.is_some() && trial == Trial::Open;
         let release_by =
             async |removal| send(Command::release_by(request, removal)).await?.try_map(|it| it.released());
         let is_denied =
@@ -152,7 +152,7 @@ impl Dialect {
             Err(error)
                 if is_trial && error.kind() != BackendErrorKind::Transient && !is_wrong_type(&error) =>
             {
-                self.advance(Trial::Due, Trial::Failed);
+                self.fail_trial();
                 // The native command may have removed the key, so a missing key must not prove a loss.
                 let released = box_cold(release_by(None)).await;
                 return released.ok().filter(is_removed).ok_or(error);
@@ -160,8 +160,8 @@ impl Dialect {
             released => {
                 if is_trial && released.is_ok() {
                     self.state().offered_removal = Trial::Passed;
-                } else if trial == Trial::NotDue && released.as_ref().is_ok_and(is_removed) {
-                    self.advance(Trial::NotDue, Trial::Due);
+                } else if removed < SCRIPTED_RELEASES && released.as_ref().is_ok_and(is_removed) {
+                    self.count_removal();
                 }
                 return released;
             }
@@ -191,10 +191,15 @@ impl Dialect {
         !self.only_scripts && !shared && resources.iter().len() == 1
     }
 
-    /// Changes the trial's state, unless a concurrent release has already changed it.
-    fn advance(&self, from: Trial, to: Trial) {
+    /// Records that the native release has failed, unless a concurrent release has shown that it works.
+    fn fail_trial(&self) {
         let trial = &mut self.state().offered_removal;
-        *trial = if *trial == from { to } else { *trial };
+        *trial = if *trial == Trial::Open { Trial::Failed } else { *trial };
+    }
+
+    fn count_removal(&self) {
+        let removed = &mut self.state().removed;
+        *removed = removed.saturating_add(1);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -223,6 +228,10 @@ where
 
 /// An upper bound on the length of a lock's value, in bytes. A key with a longer value is not a lock.
 const MAX_LOCK_VALUE_LEN: usize = 1_000;
+/// How many keys the script removes before a node tries the native release. A process that holds only one
+/// lock, such as `redlock run`, would gain nothing from that command, and behind a proxy it would pay for
+/// a failed trial every time. Its failed attempts can remove a few keys first.
+const SCRIPTED_RELEASES: u8 = 4;
 
 #[cfg(test)]
 mod tests;

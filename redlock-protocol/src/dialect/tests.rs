@@ -77,9 +77,11 @@ impl FakeNode {
     async fn holding_natively() -> Self {
         let node = Self::allowing(&["EVAL", "SET", "DELEX"]);
         node.probe();
-        assert_eq!(node.acquire('0').await, (Ok(true), vec!["SET"]));
-        assert_eq!(node.release('2').await, (Ok(false), vec!["EVAL"]));
-        assert_eq!(node.release('0').await, (Ok(true), vec!["EVAL"]));
+        for _ in 0..4 {
+            assert_eq!(node.acquire('0').await, (Ok(true), vec!["SET"]));
+            assert_eq!(node.release('2').await, (Ok(false), vec!["EVAL"]));
+            assert_eq!(node.release('0').await, (Ok(true), vec!["EVAL"]));
+        }
         assert_eq!(node.acquire('1').await, (Ok(true), vec!["SET"]));
         node
     }

@@ -102,11 +102,15 @@ impl Recording {
         // Connect before recording, so that the commands that set up a connection are not recorded.
         redlock.lock("warm up", TTL).await.expect("healthy nodes").forget();
         assert!(eventually(SOON, || servers.iter().all(|server| server.get("warm up").is_some())).await);
-        // Release a lock as well, so that the servers have the release script cached.
-        let lock = redlock.lock("released", TTL).await.expect("healthy nodes");
-        assert!(eventually(SOON, || servers.iter().all(|server| server.get("released").is_some())).await);
-        confirmed(lock.unlock().await).expect("healthy nodes");
-        assert!(eventually(SOON, || everywhere(servers, "released", None)).await);
+        // Release some locks as well, so that the servers have the release script cached, and the nodes are
+        // ready to release natively.
+        for _ in 0..4 {
+            let lock = redlock.lock("released", TTL).await.expect("healthy nodes");
+            assert!(eventually(SOON, || servers.iter().all(|server| server.get("released").is_some())).await);
+            confirmed(lock.unlock().await).expect("healthy nodes");
+            assert!(eventually(SOON, || everywhere(servers, "released", None)).await);
+        }
+        redlock.idle().await;
         let monitors = servers.iter().map(Server::monitor).collect();
         Self { redlock: redlock.clone(), monitors, marks: 0 }
     }

@@ -21,14 +21,18 @@ use redlock_tests::harness::{
 use rstest::rstest;
 
 const TTL: Duration = Duration::from_mins(1);
+/// How many of a node's first releases use the script.
+const SCRIPTED: usize = 4;
 const SOON: Duration = Duration::from_secs(20);
 
 fn manager(adapter: Adapter, url: String) -> Redlock {
     adapter.manager_of([url]).node_timeout(SOON).build().unwrap()
 }
 
-async fn lock_and_unlock(redlock: &Redlock) {
-    assert_eq!(redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
+async fn lock_and_unlock(redlock: &Redlock, times: usize) {
+    for _ in 0..times {
+        assert_eq!(redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
+    }
 }
 
 fn native_calls(server: &Server) -> u64 {
@@ -41,8 +45,8 @@ async fn release_removes_only_the_locks_own_key(#[values(RedisRs, Fred)] adapter
     let server = Server::start_durable();
     let has_native = server.native_release_command().is_some();
     let (redlock, before) = (manager(adapter, server.url()), native_calls(&server));
-    lock_and_unlock(&redlock).await;
-    assert_eq!(native_calls(&server), before, "a node's first release uses the script");
+    lock_and_unlock(&redlock, SCRIPTED).await;
+    assert_eq!(native_calls(&server), before);
     for replacement in [&["SET", "a", "other"][..], &["DEL", "a"], &["RPUSH", "a", "item"]] {
         let lock = redlock.lock("a", TTL).await.unwrap();
         server.command::<()>(&["DEL", "a"]);
@@ -73,8 +77,8 @@ async fn other_kinds_of_lock_and_a_callers_connection_keep_the_script(
     let callers =
         Redlock::builder(TokioRuntime::current()).node(adapter.over_callers_connection(&server.url()).await);
     let callers = callers.node_timeout(SOON).trust_restarted_servers().build().unwrap();
-    lock_and_unlock(&redlock).await;
-    lock_and_unlock(&callers).await;
+    lock_and_unlock(&redlock, SCRIPTED).await;
+    lock_and_unlock(&callers, SCRIPTED).await;
     for request in [redlock.lock(["a", "b"], TTL), redlock.lock("a", TTL).shared(), callers.lock("a", TTL)] {
         assert_eq!(request.await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
     }
@@ -85,14 +89,12 @@ async fn other_kinds_of_lock_and_a_callers_connection_keep_the_script(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn release_whose_reply_is_lost_is_unconfirmed(
     #[values(RedisRs, Fred)] adapter: Adapter,
-    #[values(0, 1, 2)] earlier_locks: usize,
+    #[values(0, SCRIPTED, SCRIPTED + 1)] earlier_locks: usize,
 ) {
     let server = Server::start();
     let proxy = Proxy::to(&server);
     let redlock = manager(adapter, proxy.url());
-    for _ in 0..earlier_locks {
-        lock_and_unlock(&redlock).await;
-    }
+    lock_and_unlock(&redlock, earlier_locks).await;
     let lock = redlock.lock("a", TTL).await.unwrap();
     proxy.drop_replies(lock.token().as_str(), 1, AfterDrop::Cut);
     assert_matches!(lock.unlock().await, Ok(UnlockOutcome::Unconfirmed { .. }));
@@ -104,7 +106,7 @@ async fn release_whose_reply_is_lost_is_unconfirmed(
 async fn release_wakes_a_waiting_process(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let holder = manager(adapter, server.url());
-    lock_and_unlock(&holder).await;
+    lock_and_unlock(&holder, SCRIPTED).await;
     let lock = holder.lock("a", 10 * TTL).await.unwrap();
     let waiting =
         tokio::spawn(manager(adapter, server.url()).lock("a", TTL).retry_delay(10 * TTL).into_future());
@@ -139,8 +141,8 @@ async fn every_unlock_succeeds_behind_a_proxy_that_lacks_the_native_command(
         }
         refused.load(Relaxed)
     };
-    lock_and_unlock(&redlock).await;
-    assert_eq!(refused.load(Relaxed), 0, "a process that releases only once must not lose its connection");
+    lock_and_unlock(&redlock, SCRIPTED).await;
+    assert_eq!(refused.load(Relaxed), 0, "a short-lived process must not lose its connection");
     let first = refusals_after_three_locks().await;
     assert!(first > 0 && refusals_after_three_locks().await == first);
 }
