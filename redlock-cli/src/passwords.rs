@@ -60,7 +60,7 @@ fn secrets_in(word: &str) -> Vec<Secret> {
             secrets.push(Secret { label: "://".to_owned(), value, min_len });
         }
     }
-    for (start, _) in word.match_indices(['?', '&']) {
+    for (start, _) in word.match_indices(['?', '&', ';']) {
         let Some((key, rest)) = word[start..].split_once('=') else { continue };
         if is_password_parameter(&key[1..]) {
             let values = spellings(rest.split('&').next().unwrap_or_default());
@@ -91,7 +91,7 @@ fn spellings(secret: &str) -> [String; 2] {
 fn replace(secrets: &[Secret], text: &str) -> String {
     let (mut shown, mut rest) = (String::new(), text);
     // Every label starts with one of these characters.
-    while let Some(start) = rest.find([':', '?', '&']) {
+    while let Some(start) = rest.find([':', '?', '&', ';']) {
         let (before, candidate) = rest.split_at(start);
         let matches =
             secrets.iter().filter_map(|secret| Some((secret.len_at_start_of(candidate)?, &secret.label)));
@@ -144,6 +144,10 @@ mod tests {
             ("https://a?standbypass=pw&telecomPass=pw", "https://a?standbypass=***&telecomPass=***"),
             ("redis://a:6379", "redis://a:6379"),
             ("redis://@a?pass=", "redis://@a?pass="),
+            (
+                "redis-sentinel://a?node=b;sentinelPassword=pw",
+                "redis-sentinel://a?node=b;sentinelPassword=***",
+            ),
         ] {
             assert_eq!(replace(&secrets_in(word), word), shown);
         }

@@ -110,33 +110,40 @@ Exit codes (if several apply, the highest is used):
   78  rejected: so many servers rejected the request that no quorum is possible";
 
 const STATUS_OUTPUT: &str = "\
-A server's line contains these facts:
+A server's line has its version, role, uptime and eviction policy, and some of these phrases:
   votes             the server would vote for a new run with the default TTL of 30s
   votes in 12s      the server has just started, and would vote after that time
+  no vote           the server would not vote, for the reason that follows
   promoted replica  the server was a replica, so it can lack the old primary's newest locks
-  append-only file  the file is on; other settings can still make a restart lose locks
-  clock             the server's clock minus the local clock; over 1s causes a warning
-For a held lock, `status` shows the holder and, except for readers, how its job ended. \
-A running client can know of a restart or a failover that `status` cannot see.
+  append-only file  the file is on; `status` does not check appendfsync or other settings
+  clock             the server's clock minus the local clock, and the error of that measurement
 
-A server gets a warning if it has no append-only file (unless you pass --max-ttl), if a lock with a TTL of \
-an hour would have to wait for it, or if it belongs to a Cluster. It also gets a warning if it reports no \
-uptime, unless you pass --unknown-uptime-votes or --trust-restarted-servers, and if it evicts keys, even \
-with --allow-eviction.
+A running client can know of a restart or a failover that `status` cannot see, and then ignores that \
+server's votes. For a held lock, `status` shows the holder and its --note. If --at-least keeps the lock of \
+a finished job, `status` also shows how the job ended, except for readers.
+
+A server gets a warning in these cases:
+  no persistence  it has no append-only file, and you do not pass --max-ttl
+  recent start    it started within the last hour, so it cannot vote on a lock with a long TTL yet
+  failover        it is a promoted replica, or belongs to a Cluster
+  no uptime       it reports none, and you pass neither --unknown-uptime-votes nor
+                  --trust-restarted-servers
+  eviction        it evicts keys, even if you pass --allow-eviction
+  clock skew      its clock is more than 1s off
 
 To detect a server that refuses writes, `status` writes and removes the key RESOURCE:redlock-status, or \
-redlock:redlock-status if you give no name. It also reads notes, which adds entries to the ACL LOG if the \
-Redis user may not read them.";
+redlock:redlock-status if you give no name. Unless the Redis user may also read the keys of the locks' \
+notes, each check adds entries to the server's ACL LOG.";
 
 const STATUS_JSON: &str = "\
-With --json, unknown values are null, except in resources[].nodes, which omits their keys:
+With --json, an unknown value is null, except that resources[].nodes omits the field:
   exit_code          the exit code
   quorum, voting     how many servers form a majority, and how many can vote
   nodes              for each server: name, reachable, votes, no_vote_reason, votes_in_seconds,
                      version, role, run_id, uptime_seconds, append_only_file, eviction_policy,
                      clock_skew_ms, clock_skew_bound_ms, warnings
-  resources          for each lock: name, state (free, held, undecided, no_quorum or rejected),
-                     holder, note, nodes
+  resources          for each lock or permit: name, state (free, held, undecided, no_quorum or
+                     rejected), holder (\"(shared)\" for readers), note, nodes
   resources[].nodes  for each server: node, state (free, held or unknown), holder, remaining_ms,
                      note, error";
 

@@ -93,8 +93,9 @@ pub(crate) fn may_belong_to_command(definitions: &Command, line: &[OsString], op
 /// Suggests quotes if the line ends with a Sentinel URL, because a shell ends a command at an unquoted `&`.
 fn suggest_quotes(line: &[OsString]) -> Option<String> {
     let last = line.last()?.to_string_lossy();
-    is_sentinel(last.trim_prefix("--node="))
-        .then(|| "the line ends with a Sentinel URL; a shell needs quotes around `&` in that URL".to_owned())
+    is_sentinel(last.trim_prefix("--node=")).then(|| {
+        "no command was given; if the Sentinel URL has an `&`, a shell needs quotes around the URL".to_owned()
+    })
 }
 
 /// Suggests a corrected command line if the `--` before the command is missing, as in `redlock run job true`.

@@ -78,9 +78,10 @@ fn switch_gives_two_holders(edit: impl FnOnce(&str) -> String) -> bool {
             let run = |_| line(&url, "run --wait 300ms x -- true").finish().code;
             (0..100).take_while(|_| !has_switched.load(Relaxed)).map(run).collect::<Vec<_>>()
         });
+        // redis-rs reads this entry, which changes later than the address that the commands ask for.
         let names_new = || {
-            first.command::<Vec<String>>(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "main"])[1]
-                == new.port().to_string()
+            let entry: Vec<String> = first.command(&["SENTINEL", "MASTER", "main"]);
+            entry.windows(2).any(|field| field == ["port", &new.port().to_string()])
         };
         assert!(soon(names_new));
         // One run still reaches the old primary, as it would through a Sentinel that lags.
