@@ -3,7 +3,7 @@
 //! survivors with a table that follows `docs/command.md`. The other tests cover special cases of finding and
 //! stopping processes.
 
-use std::{fs, iter, path::Path, process::Command, sync::Mutex};
+use std::{fs, iter, path::Path, process::Command, sync::Mutex, time::Instant};
 
 use redlock_tests::harness::server::{Server, everywhere};
 use rustix::process::{Pid, Signal, kill_process};
@@ -142,9 +142,9 @@ fn start_job(servers: &[Server], arguments: &str, ending: Ending, thread: &Path)
         Ending::Untrapped(_) => "exec sleep 100",
         _ => "until [ -s go ]; do sleep 0.2; done; exit $(cat go)",
     };
-    // On a busy machine, `--at-most` may stop the job before it has started all of its processes. In that
+    // On a busy machine, the job may reach `--at-most` while it is still starting its processes. In that
     // case, try again with a longer limit.
-    for limit in [3, 9, 27] {
+    for limit in [3, 9, 18] {
         let options = match ending {
             Ending::TimeLimit => format!("--at-most {limit}"),
             Ending::LostLock | Ending::RedlockKilled => "--ttl 9s".to_owned(),
@@ -155,13 +155,16 @@ fn start_job(servers: &[Server], arguments: &str, ending: Ending, thread: &Path)
         };
         let line = CommandLine::new(servers, &format!("run {options} {arguments}")).with_default_signals();
         let line = line.variable("THREAD", thread.to_str().unwrap());
+        let start = Instant::now();
         let mut process = line.script(&format!("{trap}{JOB}{wait}")).start();
         assert!(soon(|| process.has_ended() || process.read("up").ends_with('\n')), "{ending:?}");
-        if process.read("up").ends_with('\n') {
+        let is_in_time = ending != Ending::TimeLimit || start.elapsed().as_secs() < limit;
+        if is_in_time && process.read("up").ends_with('\n') {
             return process;
         }
-        drop(pids(&process, &PROCESS_KINDS));
         assert_eq!(ending, Ending::TimeLimit, "{}", process.err());
+        process.wait();
+        drop(pids(&process, &PROCESS_KINDS));
     }
     panic!("the job did not start within its time limit");
 }

@@ -78,7 +78,7 @@ fn switch_gives_two_holders(edit: impl FnOnce(&str) -> String) -> bool {
             let run = |_| line(&url, "run --wait 300ms x -- true").finish().code;
             (0..100).take_while(|_| !has_switched.load(Relaxed)).map(run).collect::<Vec<_>>()
         });
-        // redis-rs reads this entry, which changes later than the address that the commands ask for.
+        // redis-rs reads this entry, which names the new primary later than `GET-MASTER-ADDR-BY-NAME` does.
         let names_new = || {
             let entry: Vec<String> = first.command(&["SENTINEL", "MASTER", "main"]);
             entry.windows(2).any(|field| field == ["port", &new.port().to_string()])

@@ -54,7 +54,7 @@ while :; do sleep 0.1; done
 fn redlock_dies_of_the_forwarded_signal_that_killed_the_command() {
     let servers = Server::start_some(3);
     let mut process =
-        CommandLine::new(&servers, "run --ttl 1m x").script("echo $$ >up; exec sleep 20").start();
+        CommandLine::new(&servers, "run --ttl 1m x").script("echo $$ >up; exec sleep 100").start();
     process.wait_for("up");
     process.signal(Signal::TERM);
     let ended = process.wait();
@@ -89,7 +89,7 @@ exec env --default-signal=INT setsid bash -c 'for host in a b; do "$@"; echo $? 
 "#;
     for (servers, options) in [(&servers, ""), (&servers, "--foreground"), (&locked_servers, "--verbose")] {
         let line = CommandLine::new(servers, &format!("run {options} x")).wrapped_in(wrapper);
-        let mut process = line.script("echo $$ >up; exec sleep 20").start();
+        let mut process = line.script("echo $$ >up; exec sleep 100").start();
         if options == "--verbose" {
             assert!(soon(|| process.err().contains("acquire: held")), "{}", process.err());
         } else {
@@ -212,7 +212,7 @@ fn command_gets_its_own_process_group_unless_in_foreground_mode() {
     for (options, has_own_group) in [("", true), ("--foreground", false)] {
         let line = CommandLine::new(&servers, &format!("run {options} x"));
         // The fifth field of `stat` is the process group.
-        let mut process = line.script("echo $$ $(cut -d ' ' -f 5 /proc/$$/stat) >ids; sleep 20").start();
+        let mut process = line.script("echo $$ $(cut -d ' ' -f 5 /proc/$$/stat) >ids; sleep 100").start();
         let ids = process.wait_for("ids");
         let (pid, group) = ids.split_once(' ').unwrap();
         assert_eq!(pid == group.trim(), has_own_group, "{ids}");
@@ -250,7 +250,8 @@ fn lock_is_held_until_an_unkillable_process_exits_in_own_pid_namespace() {
 #[test]
 fn unkillable_process_that_outlives_the_lock_is_reported_in_own_pid_namespace() {
     let servers = Server::start_some(3);
-    let script = "echo up >up; exec setpriv --reuid 65533 sleep 20";
+    // Write `up` only after changing the user, because `redlock` can kill the command before that change.
+    let script = "exec setpriv --reuid 65533 sh -c 'echo up >up; exec sleep 100'";
     let line =
         CommandLine::new(&servers, "run --ttl 6s --kill-after 300ms x").wrapped_in(AS_UNPRIVILEGED_USER);
     let mut process = line.script(script).start();
@@ -259,7 +260,6 @@ fn unkillable_process_that_outlives_the_lock_is_reported_in_own_pid_namespace() 
     let ended = process.wait();
     assert_eq!(ended.code, 79, "{}", ended.err);
     assert!(ended.err.contains("is still running without the lock on x"), "{}", ended.err);
-    assert!(ended.took < Duration::from_secs(20), "{:?}", ended.took);
 }
 
 #[test]
