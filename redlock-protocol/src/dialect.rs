@@ -51,7 +51,7 @@ struct State {
     /// The native command that releases a lock, if the server denies scripts.
     fallback: Option<Removal>,
     offered_removal: Trial,
-    /// How many releases have removed their keys, up to `SCRIPTED_RELEASES`.
+    /// How many releases have removed their keys. Counting stops at about `SCRIPTED_RELEASES`.
     removed: u8,
 }
 
@@ -59,6 +59,7 @@ struct State {
 /// still refuse the command or close the connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 enum Trial {
+    /// No release has shown yet whether the command works.
     #[default]
     Open,
     Passed,
@@ -230,7 +231,8 @@ where
 const MAX_LOCK_VALUE_LEN: usize = 1_000;
 /// How many keys the script removes before a node tries the native release. A process that holds only one
 /// lock, such as `redlock run`, would gain nothing from that command, and behind a proxy it would pay for
-/// a failed trial every time. Its failed attempts can remove a few keys first.
+/// a failed trial every time. The limit is above 1, because such a process also removes keys when it rolls
+/// back a failed attempt.
 const SCRIPTED_RELEASES: u8 = 4;
 
 #[cfg(test)]
