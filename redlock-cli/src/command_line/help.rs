@@ -115,28 +115,28 @@ A server's line has its version, role, uptime and eviction policy, and some of t
   votes in 12s      the server has just started, and would vote after that time
   no vote           the server would not vote, for the reason that follows
   promoted replica  the server was a replica, so it can lack the old primary's newest locks
-  append-only file  the file is on; `status` does not check appendfsync or other settings
-  clock             the server's clock minus the local clock, and the error of that measurement
+  append-only file  appendonly is enabled; `status` does not check appendfsync or other settings
+  clock             the server's clock minus the local clock, with its margin of error
 
-A running client can know of a restart or a failover that `status` cannot see, and then ignores that \
-server's votes. For a held lock, `status` shows the holder and its --note. If --at-least keeps the lock of \
-a finished job, `status` also shows how the job ended, except for readers.
+Even if `status` shows `votes`, a running client that saw the server restart or fail over may still ignore \
+that server. For a held lock, `status` shows the holder and its --note. If --at-least keeps an exclusive \
+lock after its job has ended, `status` also shows how the job ended.
 
-A server gets a warning in these cases:
+These are the main reasons for a warning about a server:
   no persistence  it has no append-only file, and you do not pass --max-ttl
-  recent start    it started within the last hour, so it cannot vote on a lock with a long TTL yet
-  failover        it is a promoted replica, or belongs to a Cluster
-  no uptime       it reports none, and you pass neither --unknown-uptime-votes nor
+  recent start    it is too new to vote on a lock with a one-hour TTL, and you do not pass --max-ttl
+  failover        it is a replica, was promoted from one, or belongs to a Cluster
+  no uptime       it does not report its uptime, and you pass neither --unknown-uptime-votes nor
                   --trust-restarted-servers
-  eviction        it evicts keys, even if you pass --allow-eviction
+  eviction        it can evict keys; --allow-eviction does not silence this warning
   clock skew      its clock is more than 1s off
 
 To detect a server that refuses writes, `status` writes and removes the key RESOURCE:redlock-status, or \
-redlock:redlock-status if you give no name. Unless the Redis user may also read the keys of the locks' \
+redlock:redlock-status if you give no name. It also reads each lock's note. If the Redis user may not read \
 notes, each check adds entries to the server's ACL LOG.";
 
 const STATUS_JSON: &str = "\
-With --json, an unknown value is null, except that resources[].nodes omits the field:
+With --json, unknown values are null, and resources[].nodes omits keys that do not apply. The keys are:
   exit_code          the exit code
   quorum, voting     how many servers form a majority, and how many can vote
   nodes              for each server: name, reachable, votes, no_vote_reason, votes_in_seconds,
