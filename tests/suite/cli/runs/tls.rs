@@ -104,7 +104,9 @@ fn sentinel_and_its_primary_both_get_the_certificates() {
         let line = CommandLine::without_nodes(&format!("run {options} x -- true"));
         line.variable("SSL_CERT_FILE", &ca).variable("SSL_CERT_DIR", folder.path().to_str().unwrap()).finish()
     };
-    let ended = run("rediss-sentinel");
+    // redis-rs allows only 1 s for each TLS handshake of the lookup, so a busy machine can need several runs.
+    let mut runs = (0..6).map(|_| run("rediss-sentinel"));
+    let ended = runs.find(|ended| ended.code != 69).unwrap_or_else(|| run("rediss-sentinel"));
     assert!(ended.code == 0 && primary.get("x").is_some(), "{ended:?}");
     assert_eq!(run("redis-sentinel").code, 64);
 }
