@@ -105,9 +105,9 @@ fn sentinel_and_its_primary_both_get_the_certificates() {
         line.variable("SSL_CERT_FILE", &ca).variable("SSL_CERT_DIR", folder.path().to_str().unwrap()).finish()
     };
     // redis-rs allows only 1 s for each TLS handshake of the lookup, so a busy machine can need several runs.
-    let mut runs = (0..6).map(|_| run("rediss-sentinel"));
-    let ended = runs.find(|ended| ended.code != 69).unwrap_or_else(|| run("rediss-sentinel"));
-    assert!(ended.code == 0 && primary.get("x").is_some(), "{ended:?}");
+    let mut runs = (0..6).map(|_| run("rediss-sentinel")).inspect(|ended| eprintln!("{ended:?}"));
+    assert_eq!(runs.find(|ended| ended.code != 69).map(|ended| ended.code), Some(0));
+    assert!(primary.get("x").is_some());
     assert_eq!(run("redis-sentinel").code, 64);
 }
 
