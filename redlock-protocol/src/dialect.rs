@@ -12,16 +12,15 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use redlock_core::{
-    BackendError, BackendErrorKind, Resources,
+    BackendError, Resources,
     node::{Acquire, AcquireReply, Answer, Release, ReleaseReply},
 };
 
 use crate::{
     command::{Command, Removal},
     denial::{all_commands_denied, is_denied, retryable_denial},
-    error::is_wrong_type,
     futures::box_cold,
-    known_server::KnownServer,
+    known_server::{KnownServer, now},
     reply::Reply,
 };
 
@@ -51,19 +50,24 @@ struct State {
     /// The native command that releases a lock, if the server denies scripts.
     fallback: Option<Removal>,
     offered_removal: Trial,
-    /// How many releases have removed their keys. Counting stops at about `SCRIPTED_RELEASES`.
-    removed: u8,
 }
 
 /// What is known about the release command that a probe has found. A proxy can pass the probe's script, and
-/// still refuse the command or close the connection.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+/// still refuse the command or close the connection. A node therefore tries the command once, with a value
+/// that removes no key, before any release depends on it.
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Trial {
-    /// No release has shown yet whether the command works.
-    #[default]
-    Open,
+    /// The trial is due once the script has removed this many more keys.
+    DueAfter(u8),
     Passed,
-    Failed,
+    /// The command has failed, or its trial has not ended yet.
+    NotPassed,
+}
+
+impl Default for Trial {
+    fn default() -> Self {
+        Self::DueAfter(SCRIPTED_RELEASES)
+    }
 }
 
 impl Dialect {
@@ -137,38 +141,31 @@ impl Dialect {
         F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
-        let State { fallback, offered_removal: trial, removed } = *self.state();
-        let offered = server
-            .removal()
-            .filter(|_| may_be_native && removed >= SCRIPTED_RELEASES && trial != Trial::Failed);
-        let first = offered.or(fallback.filter(|_| may_be_native));
-        let is_trial = offered.is_some() && trial == Trial::Open;
+        let State { fallback, offered_removal: trial } = *self.state();
+        let offered = server.removal().filter(|_| may_be_native);
+        let proven = offered.filter(|_| trial == Trial::Passed);
+        let first = proven.or(fallback.filter(|_| may_be_native));
+        let untried = offered.filter(|_| matches!(trial, Trial::DueAfter(_))).map(|removal| (removal, now()));
         let release_by =
             async |removal| send(Command::release_by(request, removal)).await?.try_map(|it| it.released());
         let is_denied =
             |removal: Option<Removal>, error: &_| is_denied(removal.map_or("EVAL", Removal::name), error);
-        let is_removed = |answer: &Answer<_>| answer.reply == ReleaseReply::Removed;
         let denial = match release_by(first).await {
             Err(error) if may_be_native && is_denied(first, &error) => error,
-            Err(error)
-                if is_trial && error.kind() != BackendErrorKind::Transient && !is_wrong_type(&error) =>
-            {
-                self.fail_trial();
-                // The native command may have removed the key, so a missing key must not prove a loss.
-                let released = box_cold(release_by(None)).await;
-                return released.ok().filter(is_removed).ok_or(error);
-            }
-            released => {
-                if is_trial && released.is_ok() {
+            Ok(answer) if answer.reply == ReleaseReply::Removed => {
+                // The trial takes a second round trip, which must not make this release time out.
+                if let Some((removal, start)) = untried
+                    && self.count_removal(start.elapsed() < request.timeout / 4)
+                    && box_cold(try_removal(request.resources, removal, &send)).await.is_ok()
+                {
                     self.state().offered_removal = Trial::Passed;
-                } else if removed < SCRIPTED_RELEASES && released.as_ref().is_ok_and(is_removed) {
-                    self.count_removal();
                 }
-                return released;
+                return Ok(answer);
             }
+            released => return released,
         };
-        if offered.is_some() {
-            self.state().offered_removal = Trial::Failed;
+        if proven.is_some() {
+            self.state().offered_removal = Trial::NotPassed;
         }
         for removal in
             [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != first)
@@ -192,15 +189,13 @@ impl Dialect {
         !self.only_scripts && !shared && resources.iter().len() == 1
     }
 
-    /// Records that the native release has failed, unless a concurrent release has shown that it works.
-    fn fail_trial(&self) {
+    /// Counts a removed key, and returns whether the caller must run the trial now. Only one caller does.
+    fn count_removal(&self, has_time: bool) -> bool {
         let trial = &mut self.state().offered_removal;
-        *trial = if *trial == Trial::Open { Trial::Failed } else { *trial };
-    }
-
-    fn count_removal(&self) {
-        let removed = &mut self.state().removed;
-        *removed = removed.saturating_add(1);
+        let Trial::DueAfter(keys) = *trial else { return false };
+        let is_due = keys <= 1 && has_time;
+        *trial = if is_due { Trial::NotPassed } else { Trial::DueAfter(keys.saturating_sub(1)) };
+        is_due
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -209,7 +204,7 @@ impl Dialect {
 }
 
 /// Returns the native release command that the server accepts from this Redis user, or `None` if both
-/// commands are denied. Each command is tried with a lock token that no client holds, so no key is removed.
+/// commands are denied.
 async fn find_removal<'a, F>(
     keys: &'a Resources,
     send: impl Fn(Command<'a>) -> F + Send + Sync,
@@ -218,13 +213,26 @@ where
     F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
 {
     for removal in [Removal::Delifeq, Removal::Delex] {
-        match send(Command::probe_removal(keys, removal)).await.and_then(|answer| answer.reply.released()) {
-            Ok(_) => return Ok(Some(removal)),
+        match try_removal(keys, removal, &send).await {
+            Ok(()) => return Ok(Some(removal)),
             Err(error) if is_denied(removal.name(), &error) => {}
             Err(error) => return Err(error),
         }
     }
     Ok(None)
+}
+
+/// Checks that the server accepts `removal`. The command compares the key with a lock token that no client
+/// holds, so it removes no key.
+async fn try_removal<'a, F>(
+    keys: &'a Resources,
+    removal: Removal,
+    send: impl Fn(Command<'a>) -> F + Send + Sync,
+) -> Result<(), BackendError>
+where
+    F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
+{
+    send(Command::probe_removal(keys, removal)).await?.reply.released().map(drop)
 }
 
 /// An upper bound on the length of a lock's value, in bytes. A key with a longer value is not a lock.

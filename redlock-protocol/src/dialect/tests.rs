@@ -8,7 +8,7 @@ use redlock_core::{
 };
 
 use super::*;
-use crate::{Argument, classify, info::Report, known_server::now};
+use crate::{Argument, classify, info::Report};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -19,22 +19,17 @@ struct FakeServer {
     allowed: BTreeSet<&'static str>,
     key: Option<String>,
     log: Vec<&'static str>,
-    /// The error with which the next command fails, and whether the server executes that command first.
-    next_failure: Option<(BackendError, bool)>,
+    /// The error with which every `DELEX` fails, as it does behind a proxy that lacks the command.
+    delex_failure: Option<BackendError>,
 }
 
 impl FakeServer {
     fn run(&mut self, command: Command<'_>) -> Result<Reply, BackendError> {
         let name = command.name();
-        match self.next_failure.take() {
-            Some((error, true)) => return self.run(command).and(Err(error)),
-            Some((error, false)) => {
-                self.log.push(name);
-                return Err(error);
-            }
-            None => {}
-        }
         self.log.push(name);
+        if let Some(error) = self.delex_failure.clone().filter(|_| name == "DELEX") {
+            return Err(error);
+        }
         if !self.allowed.contains(name) {
             return Err(classify(&format!("NOPERM User x may not run the '{name}' command")).into());
         }
@@ -72,17 +67,19 @@ impl FakeNode {
         node
     }
 
-    /// Returns a node that holds the lock `1`, and whose next release tries `DELEX`. Until then, the node
-    /// must use the script.
-    async fn holding_natively() -> Self {
+    /// Returns a node whose probe has found `SET` and `DELEX`.
+    fn probed() -> Self {
         let node = Self::allowing(&["EVAL", "SET", "DELEX"]);
         node.probe();
-        for _ in 0..4 {
-            assert_eq!(node.acquire('0').await, (Ok(true), vec!["SET"]));
-            assert_eq!(node.release('2').await, (Ok(false), vec!["EVAL"]));
-            assert_eq!(node.release('0').await, (Ok(true), vec!["EVAL"]));
+        node
+    }
+
+    /// Returns a node that tries `DELEX` after it has removed one more key.
+    async fn before_trial() -> Self {
+        let node = Self::probed();
+        for _ in 1..SCRIPTED_RELEASES {
+            assert_eq!(node.lock_and_release().await, ["EVAL"]);
         }
-        assert_eq!(node.acquire('1').await, (Ok(true), vec!["SET"]));
         node
     }
 
@@ -90,8 +87,16 @@ impl FakeNode {
         self.known.record(now(), Report::parse(b"set:1\ndelex:1", now(), now()));
     }
 
-    fn fail_next(&self, error: BackendError, is_executed: bool) {
-        self.server.lock().unwrap().next_failure = Some((error, is_executed));
+    fn fail_delex(&self, error: Option<BackendError>) {
+        self.server.lock().unwrap().delex_failure = error;
+    }
+
+    /// Acquires the lock, checks that a release removes its key, and returns the commands of that release.
+    async fn lock_and_release(&self) -> Vec<&'static str> {
+        assert_eq!(self.acquire('1').await, (Ok(true), vec!["SET"]));
+        let (is_removed, commands) = self.release('1').await;
+        assert_eq!(is_removed, Ok(true), "{commands:?}");
+        commands
     }
 
     fn allow(&self, allowed: &[&'static str]) {
@@ -111,8 +116,16 @@ impl FakeNode {
     /// Tries to release the lock with a lock token made of `digit`. Returns whether the key was removed,
     /// and the names of the commands that were sent.
     async fn release(&self, digit: char) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
+        self.release_within(digit, Duration::from_hours(1)).await
+    }
+
+    async fn release_within(
+        &self,
+        digit: char,
+        timeout: Duration,
+    ) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
         let (resources, token) = ("a".into(), token(digit));
-        let request = Release::new(&resources, &token, SECOND);
+        let request = Release::new(&resources, &token, timeout);
         let released =
             self.dialect.send_release(&request, &self.known, async |command| self.send(command)).await;
         self.with_log(released.map(|answer| answer.reply == ReleaseReply::Removed))
@@ -140,35 +153,50 @@ fn closed() -> BackendError {
 }
 
 #[tokio::test]
-async fn script_takes_over_for_good_if_the_first_native_release_fails() {
+async fn every_release_has_an_exact_result_behind_a_proxy_that_closes_on_the_native_command() {
+    let node = FakeNode::probed();
+    node.fail_delex(Some(closed()));
+    for _ in 0..2 * SCRIPTED_RELEASES {
+        assert_eq!(node.release('2').await.0, Ok(false), "the release must report the lost lock");
+        node.lock_and_release().await;
+    }
+}
+
+#[tokio::test]
+async fn script_stays_for_good_if_the_trial_fails() {
     let refusals = ["ERR unknown command 'DELEX'", "ERR unsupported command"].map(|it| classify(it).into());
     for error in refusals.into_iter().chain([closed()]) {
-        let node = FakeNode::holding_natively().await;
-        node.fail_next(error, false);
-        assert_eq!(node.release('1').await, (Ok(true), vec!["DELEX", "EVAL"]));
+        let node = FakeNode::before_trial().await;
+        node.fail_delex(Some(error));
+        assert_eq!(node.lock_and_release().await, ["EVAL", "DELEX"]);
+        node.fail_delex(None);
         node.probe();
-        assert_eq!(node.release('1').await, (Ok(false), vec!["EVAL"]));
+        assert_eq!(node.lock_and_release().await, ["EVAL"]);
     }
 }
 
 #[tokio::test]
-async fn native_release_whose_reply_is_lost_does_not_prove_a_loss() {
-    let node = FakeNode::holding_natively().await;
-    node.fail_next(closed(), true);
-    assert_eq!(node.release('1').await, (Err(Indeterminate), vec!["DELEX", "EVAL"]));
+async fn trial_waits_for_a_release_that_has_removed_its_key_and_has_time_left() {
+    let node = FakeNode::before_trial().await;
+    assert_eq!(node.release('2').await, (Ok(false), vec!["EVAL"]));
+    assert_eq!(node.acquire('1').await, (Ok(true), vec!["SET"]));
+    assert_eq!(node.release_within('1', Duration::ZERO).await, (Ok(true), vec!["EVAL"]));
+    assert_eq!(node.lock_and_release().await, ["EVAL", "DELEX"]);
 }
 
 #[tokio::test]
-async fn native_release_stays_after_a_temporary_error_or_once_it_has_succeeded() {
-    let node = FakeNode::holding_natively().await;
+async fn native_release_stays_after_its_trial_until_it_is_denied() {
+    let node = FakeNode::before_trial().await;
+    assert_eq!(node.lock_and_release().await, ["EVAL", "DELEX"]);
     for (error, kind) in [(classify("LOADING").into(), Transient), (closed(), Indeterminate)] {
-        node.fail_next(error, false);
+        node.fail_delex(Some(error));
         assert_eq!(node.release('2').await, (Err(kind), vec!["DELEX"]));
-        assert_eq!(node.release('2').await, (Ok(false), vec!["DELEX"]));
+        node.fail_delex(None);
+        assert_eq!(node.lock_and_release().await, ["DELEX"]);
     }
-    node.allow(&["EVAL"]);
-    assert_eq!(node.release('1').await, (Ok(true), vec!["DELEX", "EVAL"]));
-    assert_eq!(node.release('1').await, (Ok(false), vec!["EVAL"]));
+    node.allow(&["EVAL", "SET"]);
+    assert_eq!(node.lock_and_release().await, ["DELEX", "EVAL"]);
+    assert_eq!(node.lock_and_release().await, ["EVAL"]);
 }
 
 #[tokio::test]

@@ -10,7 +10,6 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
 use redlock_core::{Error, Redlock, TokioRuntime, UnlockOutcome};
 use redlock_tests::harness::{
     adapter::Adapter::{self, Fred, RedisRs},
@@ -44,9 +43,9 @@ fn native_calls(server: &Server) -> u64 {
 async fn release_removes_only_the_locks_own_key(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start_durable();
     let has_native = server.native_release_command().is_some();
-    let (redlock, before) = (manager(adapter, server.url()), native_calls(&server));
+    let redlock = manager(adapter, server.url());
     lock_and_unlock(&redlock, SCRIPTED).await;
-    assert_eq!(native_calls(&server), before);
+    let before = native_calls(&server);
     for replacement in [&["SET", "a", "other"][..], &["DEL", "a"], &["RPUSH", "a", "item"]] {
         let lock = redlock.lock("a", TTL).await.unwrap();
         server.command::<()>(&["DEL", "a"]);
@@ -78,11 +77,12 @@ async fn other_kinds_of_lock_and_a_callers_connection_keep_the_script(
         Redlock::builder(TokioRuntime::current()).node(adapter.over_callers_connection(&server.url()).await);
     let callers = callers.node_timeout(SOON).trust_restarted_servers().build().unwrap();
     lock_and_unlock(&redlock, SCRIPTED).await;
+    let before = native_calls(&server);
     lock_and_unlock(&callers, SCRIPTED).await;
     for request in [redlock.lock(["a", "b"], TTL), redlock.lock("a", TTL).shared(), callers.lock("a", TTL)] {
         assert_eq!(request.await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
     }
-    assert_eq!(native_calls(&server), 0);
+    assert_eq!(native_calls(&server), before);
 }
 
 #[rstest]
@@ -134,15 +134,9 @@ async fn every_unlock_succeeds_behind_a_proxy_that_lacks_the_native_command(
         _ => Reply::usual(command),
     });
     let redlock = manager(adapter, proxy.url());
-    let refusals_after_three_locks = async || {
-        let locks = join_all(["a", "b", "c"].map(|name| redlock.lock(name, TTL).into_future())).await;
-        for outcome in join_all(locks.into_iter().map(|lock| lock.unwrap().unlock())).await {
-            assert_eq!(outcome.unwrap(), UnlockOutcome::Released);
-        }
-        refused.load(Relaxed)
-    };
-    lock_and_unlock(&redlock, SCRIPTED).await;
-    assert_eq!(refused.load(Relaxed), 0, "a short-lived process must not lose its connection");
-    let first = refusals_after_three_locks().await;
-    assert!(first > 0 && refusals_after_three_locks().await == first);
+    for released in 1..=2 * SCRIPTED {
+        lock_and_unlock(&redlock, 1).await;
+        // A short-lived process does not lose its connection, and any other process loses it only once.
+        assert_eq!(refused.load(Relaxed), usize::from(released >= SCRIPTED));
+    }
 }
