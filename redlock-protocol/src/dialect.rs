@@ -52,15 +52,15 @@ struct State {
     offered_removal: Trial,
 }
 
-/// What is known about the release command that a probe has found. A proxy can pass the probe's script, and
-/// still refuse the command or close the connection. A node therefore tries the command once, with a value
-/// that removes no key, before any release depends on it.
+/// What is known about the release command that a probe has found. A proxy can forward the probe's script,
+/// and still refuse the command or close the connection. A node therefore tries the command once, with a
+/// value that removes no key, before any release depends on it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Trial {
     /// The trial is due once the script has removed this many more keys.
     DueAfter(u8),
     Passed,
-    /// The command has failed, or its trial has not ended yet.
+    /// The trial is running, has failed or was cancelled, or the server has later denied the command.
     NotPassed,
 }
 
@@ -153,7 +153,7 @@ impl Dialect {
         let denial = match release_by(first).await {
             Err(error) if may_be_native && is_denied(first, &error) => error,
             Ok(answer) if answer.reply == ReleaseReply::Removed => {
-                // The trial takes a second round trip, which must not make this release time out.
+                // The trial takes a second round trip, so postpone it if the first one was slow.
                 if let Some((removal, start)) = untried
                     && self.count_removal(start.elapsed() < request.timeout / 4)
                     && box_cold(try_removal(request.resources, removal, &send)).await.is_ok()
@@ -189,7 +189,8 @@ impl Dialect {
         !self.only_scripts && !shared && resources.iter().len() == 1
     }
 
-    /// Counts a removed key, and returns whether the caller must run the trial now. Only one caller does.
+    /// Counts a removed key, and returns whether the caller must run the trial now.
+    /// Returns `true` at most once.
     fn count_removal(&self, has_time: bool) -> bool {
         let trial = &mut self.state().offered_removal;
         let Trial::DueAfter(keys) = *trial else { return false };
@@ -239,8 +240,8 @@ where
 const MAX_LOCK_VALUE_LEN: usize = 1_000;
 /// How many keys the script removes before a node tries the native release. A process that holds only one
 /// lock, such as `redlock run`, would gain nothing from that command, and behind a proxy it would pay for
-/// a failed trial every time. The limit is above 1, because such a process also removes keys when it rolls
-/// back a failed attempt.
+/// a failed trial every time. Such a process also removes keys when it rolls back failed attempts, so one
+/// removal would be too few.
 const SCRIPTED_RELEASES: u8 = 4;
 
 #[cfg(test)]

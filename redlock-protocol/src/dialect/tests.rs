@@ -156,10 +156,12 @@ fn closed() -> BackendError {
 async fn every_release_has_an_exact_result_behind_a_proxy_that_closes_on_the_native_command() {
     let node = FakeNode::probed();
     node.fail_delex(Some(closed()));
+    let mut sent = Vec::new();
     for _ in 0..2 * SCRIPTED_RELEASES {
         assert_eq!(node.release('2').await.0, Ok(false), "the release must report the lost lock");
-        node.lock_and_release().await;
+        sent.extend(node.lock_and_release().await);
     }
+    assert!(sent.contains(&"DELEX"), "{sent:?}");
 }
 
 #[tokio::test]
