@@ -169,7 +169,8 @@ impl NodeMonitor {
     }
 
     /// Records whether the node at `position`, which has just replied, may vote on a new lock.
-    fn record_standing(&self, position: usize, eligibility: &Eligibility) {
+    /// `is_acquire_reply` is true if the reply is to an acquire request.
+    fn record_standing(&self, position: usize, eligibility: &Eligibility, is_acquire_reply: bool) {
         let mut state = self.state();
         let (is_acquired, now) = (state.is_acquired, Instant::now());
         let node = &mut state.nodes[position];
@@ -181,12 +182,15 @@ impl NodeMonitor {
                 node.record_guard(now + wait, reason);
             }
             // The default guard does not apply to a held lock.
-            _ if is_acquired => {}
-            (Some(wait), None) => node.record_guard(now + wait, format!("but {}", error.message())),
-            (None, _) if error.kind() == BackendErrorKind::Rejected => {
+            (Some(wait), None) if !is_acquired => {
+                node.record_guard(now + wait, format!("but {}", error.message()));
+            }
+            // A server that evicts keys or hides its `INFO` loses only its vote on an acquisition. A slow
+            // node's reply to the acquisition can arrive after a quorum has granted the lock.
+            (None, _) if error.kind() == BackendErrorKind::Rejected && (!is_acquired || is_acquire_reply) => {
                 node.record_missing_vote(error.to_string());
             }
-            (None, _) => {}
+            _ => {}
         }
     }
 
@@ -265,7 +269,7 @@ impl MonitoredNode {
         let answer = request.await.map_err(|error| error.redact(token));
         let outcome = match &answer {
             Ok(answer) => {
-                self.observe_server(answer, start);
+                self.observe_server(answer, start, operation == Operation::Acquire);
                 outcome(&answer.reply)
             }
             Err(error) => NodeOutcome::Failed(error.clone()),
@@ -276,11 +280,11 @@ impl MonitoredNode {
 
     /// Tells the monitor whether the server may vote. It has just answered a request that was `sent` then.
     /// An answer without facts, such as that to a release, shows nothing.
-    fn observe_server<T>(&self, answer: &Answer<T>, sent: Instant) {
+    fn observe_server<T>(&self, answer: &Answer<T>, sent: Instant, is_acquire_reply: bool) {
         if answer.server.is_some() {
             let NodeMonitor { admission, lock, .. } = *self.monitor;
-            self.monitor
-                .record_standing(self.position, &Eligibility::of(answer, &self.voter, admission, lock, sent));
+            let eligibility = Eligibility::of(answer, &self.voter, admission, lock, sent);
+            self.monitor.record_standing(self.position, &eligibility, is_acquire_reply);
         }
     }
 }
@@ -351,7 +355,7 @@ impl LockBackend for MonitoredNode {
 
     async fn inspect(&self, request: Inspect<'_>) -> Result<Answer<Vec<KeyState>>, BackendError> {
         let sent = Instant::now();
-        self.node.inspect(request).await.inspect(|answer| self.observe_server(answer, sent))
+        self.node.inspect(request).await.inspect(|answer| self.observe_server(answer, sent, false))
     }
 
     async fn watch(&self, request: Watch<'_>) -> Result<(), BackendError> {

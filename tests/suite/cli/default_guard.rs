@@ -8,7 +8,7 @@ use rstest::rstest;
 use rustix::process::Signal;
 
 use crate::{
-    cli::process::{CommandLine, Ended, in_parallel, soon},
+    cli::process::{CommandLine, Ended, UNTIL_GO, in_parallel, soon},
     servers::{eviction::EVICTS, info_permission::server_without_info},
 };
 
@@ -50,11 +50,31 @@ fn user_without_info_is_rejected_unless_unknown_uptimes_vote() {
     }
 }
 
-#[test]
-fn run_warns_about_an_evicting_minority() {
-    let servers = [Server::start_with(&EVICTS), Server::start(), Server::start()];
-    let ended = CommandLine::new(&servers, "run x -- true").finish();
-    assert!(ended.code == 0 && ended.full_err.contains("can evict locks"), "{ended:?}");
+/// Server 0 evicts keys. To control the order of the replies, the test pauses the server at index `paused`
+/// until standard error shows `resume_at`, or by default the evicting server's reply. On a busy machine, the
+/// paused server can time out. The test then repeats the run.
+#[rstest]
+#[case::replies_before_the_quorum(1, None)]
+#[case::replies_after_the_quorum(0, Some("redlock: locked "))]
+fn run_warns_about_an_evicting_minority(#[case] paused: usize, #[case] resume_at: Option<&str>) {
+    let mut messages = String::new();
+    let has_run_without_timeout = soon(|| {
+        let servers = [Server::start_with(&EVICTS), Server::start(), Server::start()];
+        let evicting_reply = format!("{}: acquire: ", servers[0].address());
+        servers[paused].pause();
+        let process = CommandLine::new(&servers, "run --verbose --ttl 1m x").script(UNTIL_GO).start();
+        let wait_for = |text: &str| assert!(soon(|| process.err().contains(text)), "{}", process.err());
+        wait_for(resume_at.unwrap_or(&evicting_reply));
+        servers[paused].resume();
+        wait_for(&evicting_reply);
+        messages = process.finish_job();
+        !messages.contains("no answer")
+    });
+    let warning = messages.lines().find(|line| line.contains("a minority of the servers is failing"));
+    assert!(
+        has_run_without_timeout && warning.is_some_and(|it| it.contains("can evict locks")),
+        "{messages}"
+    );
 }
 
 #[test]

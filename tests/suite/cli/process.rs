@@ -101,7 +101,7 @@ impl CommandLine {
 
     /// Starts a job that runs until [`Process::finish_job`] is called, and waits until the job is running.
     pub(crate) fn start_job(self) -> Process {
-        let mut process = self.script("echo up >up; while [ ! -e go ]; do sleep 0.1; done").start();
+        let mut process = self.script(UNTIL_GO).start();
         process.wait_for("up");
         process
     }
@@ -322,6 +322,8 @@ fn binary() -> &'static Path {
     BINARY.get_or_init(|| built("test --no-run --test it --test command_line").join("redlock"))
 }
 
+/// A script that writes the file `up`, and then runs until [`Process::finish_job`] is called.
+pub(crate) const UNTIL_GO: &str = "echo up >up; while [ ! -e go ]; do sleep 0.1; done";
 const STDOUT_FILE: &str = "out";
 const STDERR_FILE: &str = "err";
 /// How long `soon` waits for a condition. It is generous, so that tests also pass on a busy machine.
