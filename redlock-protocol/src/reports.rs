@@ -16,7 +16,7 @@ use futures_util::{
     future::{BoxFuture, Shared, WeakShared},
 };
 use redlock_core::{
-    admission::{UPTIME_ERROR, UptimeReading},
+    admission::UptimeReading,
     node::{Answer, ServerInfo, Unpinned, Uptime},
 };
 
@@ -128,10 +128,9 @@ impl ReportCache {
         let mut report = Report::parse(report, sent, now);
         let (uptime, info) = (report.facts(now).uptime.at_least(), report.info_mut());
         access.add_to(info);
-        // A new Cluster's last shard can seem to have started after the first reply. A single server gets no
-        // such allowance, because a test can restart it at once.
-        let error = if info.is_in_cluster { UPTIME_ERROR } else { Duration::ZERO };
-        let is_young = |uptime| uptime < sent.saturating_duration_since(*first_reply + error);
+        // The uptime is a lower bound, so the last shard of a new Cluster can seem too young, and then waits.
+        // Allowing for that error would let a shard that has just restarted grant a held lock.
+        let is_young = |uptime| uptime < sent.saturating_duration_since(*first_reply);
         let servers = &mut self.state().servers;
         let Some(server) = servers.get_mut(id) else { return };
         let is_replacement = server.has_restarted || id != first_id && uptime.is_some_and(is_young);
@@ -197,12 +196,8 @@ mod tests {
 
     /// Records a reply with a report, and returns whether its server counts as a replacement.
     fn record(reports: &ReportCache, id: &str, uptime: u64, sent: Instant) -> bool {
-        record_in_mode(reports, id, uptime, sent, "standalone")
-    }
-
-    fn record_in_mode(reports: &ReportCache, id: &str, uptime: u64, sent: Instant, mode: &str) -> bool {
         record_use(reports, id, uptime, sent);
-        let report = format!("uptime_in_seconds:{uptime}\nredis_mode:{mode}");
+        let report = format!("uptime_in_seconds:{uptime}\nredis_mode:cluster");
         reports.record(id.as_bytes(), report.as_bytes(), sent, Access::default());
         reports.get(id.as_bytes(), sent).unwrap().unpinned.unwrap().is_replacement
     }
@@ -242,16 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn shard_whose_uptime_is_2_s_too_short_is_not_a_replacement() {
-        let is_replacement = |(mode, uptime)| {
-            let reports = ReportCache::new(Arc::new((b"first".to_vec(), now()).into()));
-            let sent = reports.first_reply.get().unwrap().1 + Duration::from_millis(9_900);
-            record_in_mode(&reports, "last", uptime, sent, mode)
-        };
-        assert_eq!(
-            [("cluster", 9), ("cluster", 8), ("standalone", 9)].map(is_replacement),
-            [false, true, true]
-        );
+    fn shard_that_starts_just_after_the_first_reply_is_a_replacement() {
+        let reports = ReportCache::new(Arc::new((b"first".to_vec(), now()).into()));
+        let sent = reports.first_reply.get().unwrap().1 + Duration::from_millis(9_100);
+        assert!(record(&reports, "restarted", 9, sent));
     }
 
     #[test]

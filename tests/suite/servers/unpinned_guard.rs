@@ -78,10 +78,6 @@ async fn only_the_crashed_shard_of_a_cluster_waits(
     let local = builder(adapter.open_cluster(&cluster.servers[healthy].url())).build().unwrap();
     // The servers are at least 2 s old, because a Cluster refuses requests until then.
     let held = local.lock("a", TTL).await.unwrap();
-    // A local shard that restarts within 2 s of the node's first reply can pass for a new shard.
-    let uptime = |cluster: &Cluster| cluster.servers[healthy].info("server", "uptime_in_seconds");
-    let first_reply = uptime(&cluster);
-    assert!(eventually(SOON, || uptime(&cluster) > first_reply + 2.0).await);
     cluster.servers[crashing].restart();
     until_serving(&cluster).await;
     assert_eq!(cluster.get("a"), None);

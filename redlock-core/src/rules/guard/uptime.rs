@@ -34,7 +34,7 @@ impl UptimeReading {
 }
 
 /// How far a lower bound on the uptime can be below the truth, if the server reports whole seconds.
-pub const UPTIME_ERROR: Duration = Duration::from_secs(2);
+const UPTIME_ERROR: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
