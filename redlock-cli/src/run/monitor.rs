@@ -152,6 +152,8 @@ impl NodeMonitor {
         self.report_minority(|node| {
             node.fault(1).or_else(|| node.last_reply.is_none().then(|| NO_ANSWER.to_owned()))
         });
+        // A run prints only one warning, so report a late rejection only if no node has failed.
+        self.report_minority(|node| node.late_rejection.clone());
     }
 
     fn report_minority(&self, fault: impl Fn(&NodeHealth) -> Option<String>) {
@@ -175,22 +177,22 @@ impl NodeMonitor {
         let (is_acquired, now) = (state.is_acquired, Instant::now());
         let node = &mut state.nodes[position];
         let Some(error) = &eligibility.no_vote else { return node.clear_guard() };
+        let is_rejected = error.kind() == BackendErrorKind::Rejected;
         match (eligibility.wait, eligibility.unmet_max_ttl) {
             (Some(wait), Some(max_ttl)) => {
                 let reason =
                     format!("under the restart guard until the server has run for {}", readable(max_ttl));
                 node.record_guard(now + wait, reason);
             }
+            // A slow node can reply to the acquire request after a quorum has granted the lock.
+            _ if is_acquired && is_acquire_reply && is_rejected => {
+                node.late_rejection = Some(error.to_string());
+            }
             // The default guard does not apply to a held lock.
-            (Some(wait), None) if !is_acquired => {
-                node.record_guard(now + wait, format!("but {}", error.message()));
-            }
-            // A server that evicts keys or hides its `INFO` loses only its vote on an acquisition. A slow
-            // node's reply to the acquisition can arrive after a quorum has granted the lock.
-            (None, _) if error.kind() == BackendErrorKind::Rejected && (!is_acquired || is_acquire_reply) => {
-                node.record_missing_vote(error.to_string());
-            }
-            _ => {}
+            _ if is_acquired => {}
+            (Some(wait), None) => node.record_guard(now + wait, format!("but {}", error.message())),
+            (None, _) if is_rejected => node.record_missing_vote(error.to_string()),
+            (None, _) => {}
         }
     }
 

@@ -50,31 +50,44 @@ fn user_without_info_is_rejected_unless_unknown_uptimes_vote() {
     }
 }
 
-/// Server 0 evicts keys. To control the order of the replies, the test pauses the server at index `paused`
-/// until standard error shows `resume_at`, or by default the evicting server's reply. On a busy machine, the
-/// paused server can time out. The test then repeats the run.
-#[rstest]
-#[case::replies_before_the_quorum(1, None)]
-#[case::replies_after_the_quorum(0, Some("redlock: locked "))]
-fn run_warns_about_an_evicting_minority(#[case] paused: usize, #[case] resume_at: Option<&str>) {
+/// Runs a job on three servers, and returns its warning about a minority. Server 0 evicts keys, and replies
+/// before or after the quorum. If `kills_server` is set, server 1 then dies.
+///
+/// A pause controls the order of the replies. The run is repeated if the paused server times out.
+fn warning_with_an_evicting_server(replies_late: bool, kills_server: bool) -> String {
     let mut messages = String::new();
     let has_run_without_timeout = soon(|| {
-        let servers = [Server::start_with(&EVICTS), Server::start(), Server::start()];
+        let mut servers = [Server::start_with(&EVICTS), Server::start(), Server::start()];
         let evicting_reply = format!("{}: acquire: ", servers[0].address());
+        let (paused, resume_at) = if replies_late { (0, "redlock: locked ") } else { (1, &*evicting_reply) };
         servers[paused].pause();
         let process = CommandLine::new(&servers, "run --verbose --ttl 1m x").script(UNTIL_GO).start();
         let wait_for = |text: &str| assert!(soon(|| process.err().contains(text)), "{}", process.err());
-        wait_for(resume_at.unwrap_or(&evicting_reply));
+        wait_for(resume_at);
         servers[paused].resume();
         wait_for(&evicting_reply);
+        if kills_server {
+            wait_for("started the command");
+            servers[1].kill();
+            wait_for("extend: no usable reply");
+        }
         messages = process.finish_job();
         !messages.contains("no answer")
     });
     let warning = messages.lines().find(|line| line.contains("a minority of the servers is failing"));
-    assert!(
-        has_run_without_timeout && warning.is_some_and(|it| it.contains("can evict locks")),
-        "{messages}"
-    );
+    warning.filter(|_| has_run_without_timeout).unwrap_or_else(|| panic!("{messages}")).to_owned()
+}
+
+#[rstest]
+fn run_warns_about_an_evicting_minority(#[values(false, true)] replies_late: bool) {
+    let warning = warning_with_an_evicting_server(replies_late, false);
+    assert!(warning.contains("can evict locks"), "{warning}");
+}
+
+#[test]
+fn evicting_server_that_replies_late_does_not_hide_a_dead_server() {
+    let warning = warning_with_an_evicting_server(true, true);
+    assert!(warning.contains("connection failed"), "{warning}");
 }
 
 #[test]

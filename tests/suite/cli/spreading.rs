@@ -6,7 +6,7 @@ use std::time::Duration;
 use redlock_tests::harness::{proxy::Proxy, server::Server};
 use rstest::rstest;
 
-use crate::cli::process::{CommandLine, soon};
+use crate::cli::process::{CommandLine, UNTIL_GO, soon};
 
 /// A part of the script with which a try reads the keys.
 const READ: &str = "string.sub(value, 1, ARGV[1])";
@@ -25,7 +25,7 @@ fn job_gets_its_third_key_and_survives_an_empty_restart(#[case] options: &str) {
     proxy.hold_at(READ);
     let mut first = CommandLine::without_nodes(&format!("run --ttl 1h {options} x"))
         .variable("REDLOCK_NODES", &[servers[0].url(), proxy.url(), servers[2].url()].join(","))
-        .script("echo up >up; while [ ! -e go ]; do sleep 0.1; done")
+        .script(UNTIL_GO)
         .start();
     assert!(soon(|| proxy.sent(READ) > 0), "the holder made no try: {}", first.err());
     assert!(servers[2].command::<bool>(&["DEL", "x"]));

@@ -7,7 +7,7 @@ use redis::Commands;
 use redlock_tests::harness::server::{Server, wait_until};
 
 use crate::{
-    cli::process::{CommandLine, Process, soon},
+    cli::process::{CommandLine, Process, UNTIL_GO, soon},
     manual::{code_block, inline_code, is_step, paragraphs},
 };
 
@@ -98,7 +98,7 @@ fn shows_the_awaited_fields(server: &Server, prefix: &str) -> bool {
 fn start_job(server: &Server, login: &str) -> Process {
     let mut job = CommandLine::without_nodes("run --ttl 12s --kill-after 100ms locks:job")
         .variable("REDLOCK_NODES", &format!("redis://{login}@{}", server.address()))
-        .script("echo up >up; while [ ! -e go ]; do sleep 0.1; done")
+        .script(UNTIL_GO)
         .start();
     job.wait_for("up");
     job
