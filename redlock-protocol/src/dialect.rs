@@ -240,8 +240,8 @@ where
 const MAX_LOCK_VALUE_LEN: usize = 1_000;
 /// How many keys the script removes before a node tries the native release. A process that holds only one
 /// lock, such as `redlock run`, would gain nothing from that command, and behind a proxy it would pay for
-/// a failed trial every time. Such a process also removes keys when it rolls back failed attempts, so one
-/// removal would be too few.
+/// a failed trial every time. The count is above 1 because such a process also removes keys when it rolls
+/// back failed attempts.
 const SCRIPTED_RELEASES: u8 = 4;
 
 #[cfg(test)]

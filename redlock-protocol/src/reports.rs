@@ -129,7 +129,7 @@ impl ReportCache {
         let (uptime, info) = (report.facts(now).uptime.at_least(), report.info_mut());
         access.add_to(info);
         // The uptime is a lower bound, so the last shard of a new Cluster can seem too young, and then waits.
-        // Allowing for that error would let a shard that has just restarted grant a held lock.
+        // With a tolerance, a shard could grant a held lock just after a restart.
         let is_young = |uptime| uptime < sent.saturating_duration_since(*first_reply);
         let servers = &mut self.state().servers;
         let Some(server) = servers.get_mut(id) else { return };

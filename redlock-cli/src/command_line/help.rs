@@ -132,8 +132,10 @@ These are the main reasons for a warning about a server:
   clock skew      its clock is more than 1s off
 
 To detect a server that refuses writes, `status` writes and removes the key RESOURCE:redlock-status, or \
-redlock:redlock-status if you give no name. It also reads each lock's note. If the Redis user may not read \
-notes, each check adds entries to the server's ACL LOG.";
+redlock:redlock-status if you give no name.
+
+`status` reads each lock's note. If the Redis user may not read notes, each check adds entries to the \
+server's ACL LOG.";
 
 const STATUS_JSON: &str = "\
 With --json, unknown values are null, and resources[].nodes omits keys that do not apply. The keys are:

@@ -90,7 +90,7 @@ pub(crate) struct NodeHealth {
     /// The reason why the lock manager does not count this node's vote even though the node replies. This
     /// happens when the server evicts keys, or when two nodes point to the same server.
     no_vote_reason: Option<String>,
-    /// Why the server may not vote on a new lock, if it replied only after a quorum had granted the lock.
+    /// Why the server may not vote on a new lock. It is set only if the acquire reply came after the quorum.
     pub(crate) late_rejection: Option<String>,
     /// The node's latest wait under the restart guard. It stays set, even after its estimated end, until a
     /// reply shows that the node may vote.

@@ -78,7 +78,7 @@ async fn other_kinds_of_lock_and_a_callers_connection_keep_the_script(
     let callers = callers.node_timeout(SOON).trust_restarted_servers().build().unwrap();
     lock_and_unlock(&redlock, SCRIPTED).await;
     let has_run_trial = native_calls(&server) > 0;
-    // This check sends a native command too, so count the calls again after it.
+    // `native_release_command` sends a native command too, so count the calls again after it.
     assert_eq!(has_run_trial, server.native_release_command().is_some());
     let before = native_calls(&server);
     lock_and_unlock(&callers, SCRIPTED).await;
