@@ -59,7 +59,8 @@ fn warning_with_an_evicting_server(replies_late: bool, kills_server: bool) -> St
     let has_run_without_timeout = soon(|| {
         let mut servers = [Server::start_with(&EVICTS), Server::start(), Server::start()];
         let evicting_reply = format!("{}: acquire: ", servers[0].address());
-        let (paused, resume_at) = if replies_late { (0, "redlock: locked ") } else { (1, &*evicting_reply) };
+        // The first extension shows that the run has recorded its quorum.
+        let (paused, resume_at) = if replies_late { (0, "extend: granted") } else { (1, &*evicting_reply) };
         servers[paused].pause();
         let process = CommandLine::new(&servers, "run --verbose --ttl 1m x").script(UNTIL_GO).start();
         let wait_for = |text: &str| assert!(soon(|| process.err().contains(text)), "{}", process.err());
