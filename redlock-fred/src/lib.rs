@@ -7,11 +7,13 @@
 //! | Acquire and release a lock | [`Redlock::lock`], [`Redlock::try_lock`], [`LockRequest`], [`Lock`] |
 //! | Hold a lock during long-running work | [`Redlock::using`], [`KeepAlive`], [`Lease`] |
 //! | Use a read-write lock or a semaphore | [`LockRequest::shared`], [`Semaphore`] |
-//! | Handle errors | [`Error`] |
+//! | Handle errors | [`Error`], and the [`error_messages`] module |
+//! | Learn why a server waits after it starts | The [`restart_guard`] module |
 //! | Reject late writes with fencing tokens | [`RedlockBuilder::fenced`], [`Lock::fence`] |
 //! | Transfer a lock to another process | [`Lock::into_parts`], [`Redlock::from_parts`] |
 //! | Test your code without Redis | [`MemoryBackend`], [`FencedRegister`] |
 //! | Monitor locks | The [`observability`] module |
+//! | Learn what the client sends, and when it reconnects | The [`connections`] module |
 //!
 #![doc = include_str!("../README.md")]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -20,6 +22,8 @@ mod backend;
 mod backlog;
 mod caller_managed;
 mod connection;
+#[doc = include_str!("connections.md")]
+pub mod connections {}
 mod error;
 #[cfg(fuzzing)]
 #[doc(hidden)]
@@ -36,7 +40,7 @@ pub use redlock_core::{
     InvalidToken, KeepAlive, KeyState, Lease, Lock, LockBackend, LockParts, LockRequest, LossCause, MAX_TTL,
     MemoryBackend, NoRuntime, NodeOutcome, NodeReply, Note, PerRuntime, Redlock, RedlockBuilder, Resources,
     RoundReport, Runtime, Semaphore, StaleFence, Token, TokioRuntime, UnlockOutcome, Using, UsingFuture,
-    async_trait, node, observability,
+    async_trait, error_messages, node, observability, restart_guard,
 };
 pub use redlock_protocol::node_url;
 

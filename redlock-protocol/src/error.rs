@@ -5,7 +5,7 @@
 //! tables at the end of this file. The module also recognizes TLS certificate errors.
 //!
 //! If you add an error on which users have to act, add its message to `docs/errors.md`, or if it is rare, to
-//! `backend/messages.md` in redlock-core.
+//! `error_messages.md` in redlock-core.
 
 use redlock_core::{BackendError, BackendErrorKind, node::in_one_line};
 

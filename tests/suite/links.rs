@@ -19,9 +19,8 @@ fn documentation_has_no_broken_links() {
 
 #[test]
 fn markdown_parser_ignores_links_and_headings_inside_code() {
-    let page =
-        "# `redlock status`, and: why\n[a](b.md#c) and [`d`\n](e)\n```sh\n# none\n[f](g)\n```\n`[h](i)`";
-    assert_eq!(links(page), ["b.md#c", "e"]);
+    let page = "# `redlock status`, and: why\n[a](b.md#c) and [`d`\n](e)\n```sh\n# none\n[f](g)\n```\n`[h](i)`\n[j]: k";
+    assert_eq!(links(page), ["b.md#c", "e", "k"]);
     assert!(has_heading(page, "redlock-status-and-why"));
     assert!(!has_heading(page, "none"));
 }
@@ -35,7 +34,12 @@ fn pages_have_no_hidden_doctest_lines_or_rustdoc_links() {
         let (text, prose) = (text(page), prose(&text(page)));
         let mut examples = text.split("\n```").skip(1).step_by(2).filter(|block| block.starts_with("rust"));
         assert!(!examples.any(|block| block.contains("\n# ") || block.contains("\n#\n")), "{page:?}");
-        assert!(prose.match_indices("`]").all(|(at, _)| prose[at + 2..].starts_with('(')), "{page:?}");
+        let is_defined = |rest: &str| {
+            let label = rest.strip_prefix('[').and_then(|rest| rest.split_once(']'));
+            label.is_some_and(|(label, _)| prose.contains(&format!("\n[{label}]: ")))
+        };
+        let mut after_code = prose.split("`]").skip(1);
+        assert!(after_code.all(|rest| rest.starts_with('(') || is_defined(rest)), "{page:?}");
     }
 }
 
@@ -64,9 +68,13 @@ fn pages(root: &Path) -> Vec<PathBuf> {
         "examples",
         "redlock-cli",
         "redlock-core",
+        "redlock-core/src",
+        "redlock-core/src/redlock",
         "redlock-fred",
+        "redlock-fred/src",
         "redlock-protocol",
         "redlock-redis-rs",
+        "redlock-redis-rs/src",
     ];
     let files = folders.iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
     files
@@ -90,7 +98,10 @@ fn links(page: &str) -> Vec<String> {
     // contain inline code, but those backticks come in pairs.
     let starts =
         prose.match_indices("](").filter(|(at, _)| prose[..*at].matches('`').count().is_multiple_of(2));
-    starts.filter_map(|(at, _)| Some(prose[at + 2..].split_once(')')?.0.to_owned())).collect()
+    let inline = starts.filter_map(|(at, _)| Some(prose[at + 2..].split_once(')')?.0));
+    let defined =
+        prose.lines().filter_map(|line| line.strip_prefix('[')?.split_once(']')?.1.strip_prefix(": "));
+    inline.chain(defined).map(str::to_owned).collect()
 }
 
 /// Returns whether `page` has a heading that the URL fragment `anchor` refers to.

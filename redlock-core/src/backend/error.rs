@@ -15,7 +15,7 @@ use crate::{
 /// [source](Self::with_source). If another client holds the lock, the node returns
 /// [`AcquireReply::Refused`](super::AcquireReply::Refused), not an error.
 ///
-#[doc = include_str!("messages.md")]
+/// The [`error_messages`](crate::error_messages) module explains the messages of the Redis adapters.
 #[derive(Clone)]
 pub struct BackendError {
     kind: BackendErrorKind,
