@@ -24,6 +24,7 @@ mod cli {
     mod orphans;
     mod outages;
     mod pauses;
+    mod planned_switch;
     pub(crate) mod process;
     mod process_tree;
     mod production_crontab;

@@ -36,6 +36,14 @@ pub(crate) fn inline_code(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
+/// Returns the ACL rules that redlock-protocol's README lists for `client` on a Sentinel.
+#[cfg(target_os = "linux")]
+pub(crate) fn sentinel_permissions(client: &str) -> String {
+    let (_, row) =
+        include_str!("../../redlock-protocol/README.md").split_once(&format!("| {client} |")).unwrap();
+    inline_code(row).next().unwrap().replace('\\', "")
+}
+
 /// Checks that `page` contains the code between each pair of recipe markers in the test file `source`.
 /// Differences in whitespace do not count.
 pub(crate) fn assert_recipe_is_printed(source: &str, page: &str) {

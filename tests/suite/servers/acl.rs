@@ -13,10 +13,12 @@ use redlock_redis_rs::{
 use redlock_tests::{
     harness::adapter::Adapter,
     harness::cluster::Cluster,
-    harness::sentinel::{MASTER, SentinelGroup},
+    harness::sentinel::{MASTER, SentinelGroup, fred_url},
     harness::server::{Server, eventually, everywhere},
 };
 use rstest::rstest;
+
+use crate::manual::sentinel_permissions;
 
 const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
@@ -239,8 +241,44 @@ async fn urls_for_a_database_or_cluster_or_sentinel_need_the_documented_permissi
     let watched = SentinelGroup::start_stable();
     // Without its `sentinel-auth` feature, fred uses the same credentials for the Sentinel as for the
     // primary, so the user must exist on the Sentinel too.
-    watched.sentinel.command::<()>(&["ACL", "SETUSER", "locker", "on", ">se/cr:t", "+sentinel"]);
+    allow(&watched.sentinel, &sentinel_permissions("fred").split(' ').collect::<Vec<_>>());
     let to_sentinel = url(&watched.sentinel).replace("redis:", "redis-sentinel:");
     let to_sentinel = format!("{to_sentinel}?sentinelServiceName={MASTER}");
     assert_needs_permissions(Adapter::Fred, &watched.servers, &to_sentinel, &["+role"]).await;
+}
+
+#[rstest]
+#[case::redis_rs(Adapter::RedisRs, "redis-rs and the command")]
+#[case::fred(Adapter::Fred, "fred")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn documented_permissions_on_a_sentinel_are_minimal(#[case] adapter: Adapter, #[case] client: &str) {
+    let watched = SentinelGroup::start_stable();
+    let sentinel = &watched.sentinel;
+    let lock = async || {
+        let builder = Redlock::builder(TokioRuntime::current()).node_timeout(SOON);
+        let builder = match adapter {
+            Adapter::RedisRs => {
+                builder.node(RedisBackend::open_sentinel([url(sentinel)], MASTER, <_>::default()).unwrap())
+            }
+            Adapter::Fred => {
+                let login = "&sentinelUsername=locker&sentinelPassword=se%2Fcr%3At";
+                builder.node(adapter.open(&(fred_url([sentinel]) + login)))
+            }
+        };
+        builder.build().unwrap().try_lock("a", TTL).await
+    };
+    let rules = sentinel_permissions(client);
+    let rules: Vec<&str> = rules.split(' ').collect();
+    for missing in &rules {
+        allow(sentinel, &rules.iter().copied().filter(|rule| rule != missing).collect::<Vec<_>>());
+        lock().await.expect_err(missing);
+    }
+
+    allow(sentinel, &rules);
+    sentinel.command::<()>(&["ACL", "LOG", "RESET"]);
+    drop(lock().await.unwrap());
+    assert_eq!(sentinel.command::<Vec<redis::Value>>(&["ACL", "LOG"]), []);
+    let mut connection = Client::open(url(sentinel)).unwrap().get_connection().unwrap();
+    let removal = redis::cmd("SENTINEL").arg(&["REMOVE", MASTER]).exec(&mut connection);
+    assert_eq!(removal.unwrap_err().code(), Some("NOPERM"));
 }

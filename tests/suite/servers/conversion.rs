@@ -13,6 +13,9 @@ use crate::{
 
 #[test]
 fn running_job_other_user_and_data_survive_the_conversion() {
+    let printed = code_block(PRODUCTION, "Three servers");
+    let edited = printed.replace("_PASSWORD", "_secret");
+    let mut copy = printed;
     let mut config = vec!["requirepass OLD_PASSWORD"];
     let mut server = Server::start_with_config(config[0], "default", "OLD_PASSWORD");
     server.command::<()>(&["SET", "shop:cart", "socks"]);
@@ -26,14 +29,17 @@ fn running_job_other_user_and_data_survive_the_conversion() {
             assert!(String::from_utf8_lossy(&backup).contains("socks"), "the backup lacks the newest key");
         } else if step.contains("List the key prefixes") {
             assert_eq!(server.command::<Vec<String>>(&["KEYS", "*"]), ["shop:cart"]);
+            if step.contains("replace both passwords in your copy") {
+                copy = &edited;
+            }
         } else if step.contains("`ACL SETUSER`") {
-            let users = create_users(&server, step);
+            let users = create_users(&server, step, if step.contains("your copy") { copy } else { printed });
             if step.contains("Add the same `user` lines") {
                 config.extend(users);
                 server.write_config(&config.join("\n"));
             }
         } else if step.contains("move all clients to their new users") {
-            login = "locker:LOCKER_PASSWORD";
+            login = "locker:LOCKER_secret";
             // An unplanned restart must not lock out the clients that have moved.
             server.restart();
         } else if let Some(command) = inline_code(step).find(|code| code.starts_with("CONFIG SET appendonly"))
@@ -53,16 +59,14 @@ fn running_job_other_user_and_data_survive_the_conversion() {
             server.write_config(&config.join("\n"));
             // An unplanned restart must not turn the append-only file off again.
             server.restart();
-        } else if step.contains("[configuration block]") {
+        } else if step.contains("Add the rest of your copy") {
             assert!(shows_the_awaited_fields(&server, "aof_"), "the append-only file is off or incomplete");
-            for user in inline_code(step) {
-                config.retain(|line| !line.starts_with(&format!("user {user} ")));
-            }
-            config.push(code_block(PRODUCTION, "Three servers"));
+            let rest: Vec<&str> = copy.lines().filter(|line| !config.contains(line)).collect();
+            config.extend(rest);
             server.write_config(&config.join("\n"));
         } else {
             assert!(step.contains("[Restart the server]"), "the test cannot follow this step: {step}");
-            server.log_in_as("admin", "ADMIN_PASSWORD");
+            server.log_in_as("admin", "ADMIN_secret");
             server.restart();
         }
     }
@@ -72,13 +76,15 @@ fn running_job_other_user_and_data_survive_the_conversion() {
         |login| redis::Client::open(format!("redis://{login}@{}", server.address()))?.get_connection();
     let cart: String = connect("shop:SHOP_PASSWORD").unwrap().get("shop:cart").unwrap();
     assert_eq!(cart, "socks");
-    assert!(connect("default:OLD_PASSWORD").is_err(), "the block has not taken effect");
+    for login in ["default:OLD_PASSWORD", "admin:ADMIN_PASSWORD", "locker:LOCKER_PASSWORD"] {
+        assert!(connect(login).is_err(), "the server accepts {login}");
+    }
 }
 
 /// Creates the users that `step` names, and returns the lines that declare them in a configuration file.
-fn create_users(server: &Server, step: &str) -> Vec<&'static str> {
+fn create_users<'a>(server: &Server, step: &str, block: &'a str) -> Vec<&'a str> {
     let is_named = |line: &&str| inline_code(step).any(|name| line.starts_with(&format!("user {name} on ")));
-    let mut users: Vec<&str> = code_block(PRODUCTION, "Three servers").lines().filter(is_named).collect();
+    let mut users: Vec<&str> = block.lines().filter(is_named).collect();
     users.extend(step.contains(OTHER_USERS).then(|| code_block(PAGE, "Permissions").trim()));
     for line in &users {
         let rules: Vec<&str> = line.split(' ').skip(1).collect();

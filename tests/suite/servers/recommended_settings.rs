@@ -169,11 +169,12 @@ fn rule_for_other_applications_allows_role() {
 
 #[test]
 fn replica_synchronizes_and_sentinel_fails_over_with_the_printed_logins() {
-    let advice =
-        paragraphs(include_str!("../../../docs/hosting.md"), "Logins for replicas and Sentinels").concat();
+    let advice = paragraphs(HOSTING, "Logins for replicas and Sentinels").concat();
     assert!(advice.contains("on every server, including the primary"));
     let (mut for_servers, mut for_sentinel) = (String::new(), String::new());
-    for setting in inline_code(&advice).filter(|code| *code != "admin") {
+    for setting in
+        inline_code(&advice).filter(|code| code.contains("master") || code.starts_with("sentinel "))
+    {
         let value = if setting.ends_with("user") { "admin" } else { "ADMIN_PASSWORD" };
         if setting.starts_with("sentinel ") {
             for_sentinel += &format!("{setting} {MASTER} {value}\n");
@@ -202,6 +203,17 @@ fn replica_synchronizes_and_sentinel_fails_over_with_the_printed_logins() {
     old.command::<()>(&["REPLICAOF", "127.0.0.1", &new.port().to_string()]);
     old.wait_for_replication_from(new);
     assert_eq!(new.get("locks:job").as_deref(), Some("holder"));
+}
+
+#[test]
+fn running_sentinel_logs_in_after_the_printed_command() {
+    let (server, _) = start();
+    let sentinel = Server::start_sentinel(&format!("sentinel monitor main 127.0.0.1 {} 1", server.port()));
+    let advice = paragraphs(HOSTING, "Logins for replicas and Sentinels").concat();
+    let command = inline_code(&advice).find(|code| code.starts_with("SENTINEL SET")).unwrap();
+    sentinel.command::<()>(&command.replace("PASSWORD", "ADMIN_PASSWORD").split(' ').collect::<Vec<_>>());
+    let is_logged_in = |client: &String| client.contains("name=sentinel-") && client.contains("user=admin");
+    wait_until("the Sentinel has logged in", || server.clients().iter().any(is_logged_in));
 }
 
 /// Killing a process does not discard the kernel's buffers, so the tests above cannot check these settings.
@@ -240,6 +252,7 @@ fn assert_nothing_was_denied(server: &Server) {
 }
 
 const PAGE: &str = include_str!("../../../docs/production.md");
+const HOSTING: &str = include_str!("../../../docs/hosting.md");
 const SERVERS: &str = include_str!("../../../docs/servers.md");
 const TTL: Duration = Duration::from_mins(10);
 const TIMEOUT: Duration = Duration::from_secs(20);

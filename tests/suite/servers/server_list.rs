@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use redlock_tests::{harness::adapter::Adapter, harness::server::Server};
 
+use crate::manual::{inline_code, is_step, paragraphs};
+
+const PAGE: &str = include_str!("../../../docs/restarts.md");
 const TTL: Duration = Duration::from_mins(1);
 
 /// Returns the number of cases in which a client with the `old` list and a client with the `new` list both
@@ -32,12 +35,24 @@ async fn count_double_holds(servers: &[Server], old: &str, new: &str) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn adding_or_removing_one_server_preserves_mutual_exclusion() {
     let servers = Server::start_some(5);
-    // The first two steps replace `c` with `d` while `c` still works. The next two are the procedure for a
-    // `c` that has failed. The last step adds a fifth server.
-    let steps = [("abc", "abcd"), ("abcd", "abd"), ("abc", "ab"), ("ab", "abd"), ("abcd", "abcde")];
-    for (old, new) in steps {
+    let rows = PAGE.lines().filter(|line| line.starts_with("| Grow") || line.starts_with("| Replace"));
+    let lists =
+        |row: &str| inline_code(row.split('|').nth(2).unwrap()).map(|list| list.replace(' ', "")).collect();
+    let changes: Vec<Vec<String>> = rows.map(lists).collect();
+    assert_eq!(changes.len(), 3);
+    for [old, new] in changes.iter().flat_map(|lists| lists.array_windows()) {
         assert_eq!(count_double_holds(&servers, old, new).await, 0, "{old} to {new}");
     }
+    assert_eq!(count_double_holds(&servers, "abcd", "abcde").await, 0);
+}
+
+/// A lock from two lists ago must expire first, so the page's procedure ends with a wait.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn growing_from_one_server_to_three_needs_the_printed_wait() {
+    assert!(count_double_holds(&Server::start_some(3), "a", "abc").await > 0);
+    let section = paragraphs(PAGE, "Changing the server list");
+    assert!(section.iter().any(|text| text.contains("steps for each new list")));
+    assert!(section.iter().rfind(|text| is_step(text)).unwrap().contains("wait 62 s"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
