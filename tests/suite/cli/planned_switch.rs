@@ -213,6 +213,7 @@ impl Group {
             let words: Vec<&str> = code.split(' ').collect();
             match words[0] {
                 "OK" => return reply == Ok(redis::Value::Okay),
+                "master" => return self.old.is_primary(),
                 "SENTINEL" => return self.sentinels[0].try_command::<()>(&words).is_ok(),
                 // Only a server without a configuration file needs this setting.
                 "replicaof" => assert_eq!(reply, Ok(redis::Value::Okay)),

@@ -53,16 +53,15 @@ fn running_job_other_user_and_data_survive_the_conversion() {
             server.command::<()>(&command.split(' ').collect::<Vec<_>>());
         } else if step.contains("`INFO persistence`") {
             wait_until("the append-only file is complete", || shows_the_awaited_fields(&server, "aof_"));
-            config.extend(
-                step.contains("add `appendonly yes` to the configuration file").then_some("appendonly yes"),
-            );
+            config.extend(step.contains("add `appendonly yes` to the end").then_some("appendonly yes"));
             server.write_config(&config.join("\n"));
             // An unplanned restart must not turn the append-only file off again.
             server.restart();
-        } else if step.contains("Add the rest of your copy") {
+        } else if step.contains("Append your copy") {
             assert!(shows_the_awaited_fields(&server, "aof_"), "the append-only file is off or incomplete");
-            let rest: Vec<&str> = copy.lines().filter(|line| !config.contains(line)).collect();
-            config.extend(rest);
+            let is_excepted =
+                |line: &&str| inline_code(step).any(|user| line.starts_with(&format!("user {user} on ")));
+            config.extend(copy.lines().filter(|line| !is_excepted(line)));
             server.write_config(&config.join("\n"));
         } else {
             assert!(step.contains("[Restart the server]"), "the test cannot follow this step: {step}");

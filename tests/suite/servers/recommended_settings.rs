@@ -1,7 +1,7 @@
 //! Starts a server with the configuration block of docs/production.md, and checks what the manual promises
 //! for it. Each test of locks uses one server, so that no other server can hide a lost key.
 
-use std::{assert_matches, slice, time::Duration};
+use std::{assert_matches, fs::File, io::Write, slice, time::Duration};
 
 use redlock_core::{Error, UnlockOutcome};
 use redlock_tests::harness::{
@@ -99,6 +99,30 @@ fn rewrite_after_a_crash_makes_new_clients_wait_only_until_the_ttl_has_passed() 
     server.command::<String>(&["BGREWRITEAOF"]);
     wait_until("the rewrite has ended", || server.info("persistence", "aof_last_rewrite_time_sec") >= 0.0);
     assert_eq!((run("--ttl 10m --wait 1s"), run("--ttl 3s --no-wait")), (69, 0));
+}
+
+#[test]
+fn second_crash_during_the_printed_pause_loses_no_data() {
+    let (mut server, _) = start();
+    server.command::<()>(&["SET", "shop:cart", "socks"]);
+    server.kill();
+    // Redis 6.2 has a single append-only file.
+    let files =
+        ["appendonlydir/appendonly.aof.1.incr.aof", "appendonly.aof"].map(|it| server.folder().join(it));
+    let mut file = files.iter().find_map(|path| File::options().append(true).open(path).ok()).unwrap();
+    file.write_all(b"*1\r\n$5\r\nMULTI\r\n*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n").unwrap();
+    server.restart();
+
+    let steps = paragraphs(include_str!("../../../docs/restarts.md"), "After a crash").concat();
+    if steps.split_once("pause for").unwrap().0.contains("BGREWRITEAOF") {
+        server.command::<String>(&["BGREWRITEAOF"]);
+        wait_until("the rewrite has ended", || {
+            server.info("persistence", "aof_last_rewrite_time_sec") >= 0.0
+        });
+    }
+    server.command::<()>(&["SET", "shop:cart", "shoes"]);
+    server.restart();
+    assert_eq!(server.get("shop:cart").as_deref(), Some("shoes"));
 }
 
 #[test]
