@@ -64,13 +64,16 @@ pub(super) fn must_wait(lifetime: &Lifetime, wait: Wait) -> BackendError {
         Cause::Failover => "has taken over from another server",
         Cause::Start => "has just started",
     };
-    let remedy = if wait.length > SHORT_WAIT {
+    let use_file = if lifetime.needs_append_only_file() {
+        "a new single server with a volume does not wait if you start it with `--appendonly yes`, but that flag \
+         erases an existing server's data; "
+    } else {
+        ""
+    };
+    let shorten_ttl = if wait.length > SHORT_WAIT {
         "the lock's TTL sets this wait; `using` and the redlock command extend their locks, so a TTL of 30 s suits \
          work of any length, unless it must outlast a failover; let holders finish, and then switch all clients of \
          this lock together, or two can hold it; "
-    } else if lifetime.needs_append_only_file() {
-        "a new single server with a volume does not wait if you start it with `--appendonly yes`, but that flag \
-         erases an existing server's data; "
     } else {
         ""
     };
@@ -81,7 +84,7 @@ pub(super) fn must_wait(lifetime: &Lifetime, wait: Wait) -> BackendError {
     };
     let message = format!(
         "the server {event} and may have lost earlier locks; it can vote on this lock in {} s \
-         ({for_tests}{remedy}see \"Avoiding the wait\" in docs/restarts.md)",
+         ({for_tests}{use_file}{shorten_ttl}see \"Avoiding the wait\" in docs/restarts.md)",
         wait.left.as_secs_f64().ceil()
     );
     transient(message)
