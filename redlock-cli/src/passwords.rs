@@ -35,7 +35,11 @@ pub(crate) fn hide_in_json(json: &mut Value) {
 /// message must not repeat a whole command line with such a word, because [`hide`] recognizes only the
 /// passwords that are in one piece.
 pub(crate) fn may_be_in(word: &str) -> bool {
-    word.contains('@') || word.contains("pass=") || !secrets_in(word).is_empty()
+    let is_secret =
+        |name: &str| ["pass", "pwd", "auth", "secret", "token"].iter().any(|it| name.contains(it));
+    // The text before each `=` ends with the name of a parameter.
+    let has_parameter = word.to_lowercase().rsplit('=').skip(1).any(is_secret);
+    word.contains('@') || has_parameter || !secrets_in(word).is_empty()
 }
 
 /// One way in which a message can spell a login or a password.
@@ -60,7 +64,7 @@ fn secrets_in(word: &str) -> Vec<Secret> {
             secrets.push(Secret { label: "://".to_owned(), value, min_len });
         }
     }
-    for (start, _) in word.match_indices(['?', '&', ';']) {
+    for (start, _) in word.match_indices(['?', '&', ';', ',']) {
         let Some((key, rest)) = word[start..].split_once('=') else { continue };
         if is_password_parameter(&key[1..]) {
             let values = spellings(rest.split('&').next().unwrap_or_default());
@@ -91,7 +95,7 @@ fn spellings(secret: &str) -> [String; 2] {
 fn replace(secrets: &[Secret], text: &str) -> String {
     let (mut shown, mut rest) = (String::new(), text);
     // Every label starts with one of these characters.
-    while let Some(start) = rest.find([':', '?', '&', ';']) {
+    while let Some(start) = rest.find([':', '?', '&', ';', ',']) {
         let (before, candidate) = rest.split_at(start);
         let matches =
             secrets.iter().filter_map(|secret| Some((secret.len_at_start_of(candidate)?, &secret.label)));
@@ -118,9 +122,11 @@ impl Secret {
 /// Returns whether `name` is a query parameter for a password, such as `dbpass` or `sentinelPassword`.
 fn is_password_parameter(name: &str) -> bool {
     let name = name.to_lowercase();
-    let is_ordinary_word =
-        matches!(name.rsplit(['_', '-', '.', '&', '?']).next(), Some("bypass" | "compass"));
-    name.ends_with("password") || (name.ends_with("pass") && !is_ordinary_word)
+    match name.rsplit(['_', '-', '.', '&', '?']).next().unwrap_or_default() {
+        "bypass" | "compass" => false,
+        "auth" | "pwd" | "passwd" => true,
+        word => word.ends_with("password") || word.ends_with("pass"),
+    }
 }
 
 #[cfg(test)]
@@ -142,6 +148,8 @@ mod tests {
             ("https://a?dbpass=pw&adminPass=pw&compass=n", "https://a?dbpass=***&adminPass=***&compass=n"),
             ("https://a?cache_bypass=1&x&Bypass=1", "https://a?cache_bypass=1&x&Bypass=1"),
             ("https://a?standbypass=pw&telecomPass=pw", "https://a?standbypass=***&telecomPass=***"),
+            ("a:6379,password=pw", "a:6379,password=***"),
+            ("tcp://a?auth=pw&oauth=1", "tcp://a?auth=***&oauth=1"),
             ("redis://a:6379", "redis://a:6379"),
             ("redis://@a?pass=", "redis://@a?pass="),
             (

@@ -287,3 +287,15 @@ fn command_line_with_the_password_of_a_socket_is_not_repeated() {
         assert_hides(PASSWORD, &ended.full_err);
     }
 }
+
+#[test]
+fn hint_does_not_repeat_the_value_of_a_password_parameter() {
+    for node in ["a:6379,password=PW", "a:6379,user=me,Password=PW", "tcp://a?auth=PW", "tcp://a?auth[]=PW"] {
+        for mistake in ["job true", "--ttl 10 s job -- true", "one two -- true"] {
+            let line = format!("run --node {} {mistake}", node.replace("PW", PASSWORD));
+            let ended = CommandLine::without_nodes(&line).finish();
+            assert_eq!(ended.code, 64, "{ended:?}");
+            assert_hides(PASSWORD, &ended.full_err);
+        }
+    }
+}
