@@ -18,7 +18,7 @@ use crate::{
     command_line::arguments,
     exit::{Failure, USAGE},
     output::Output,
-    servers::sentinel::SentinelUrl,
+    servers::sentinel::{FORM_MESSAGE, SentinelUrl, has_foreign_syntax},
 };
 
 pub(crate) mod eligibility;
@@ -56,6 +56,25 @@ pub(crate) fn open_url(url: &str) -> Result<RedisBackend, OpenError> {
 /// Creates a backend with `open` for each address in the `--node` values. If there are no such values, the
 /// addresses come from `env_value`, the value of `REDLOCK_NODES`.
 pub(crate) fn open_list(
+    node_options: &[String],
+    env_value: &str,
+    open: impl Fn(&str) -> Result<RedisBackend, OpenError>,
+) -> Result<Vec<RedisBackend>, Failure> {
+    open_entries(node_options, env_value, open).map_err(|failure| {
+        let (source, words): (_, Vec<&str>) = match node_options {
+            [] => (NODES_VARIABLE, lines(env_value).flat_map(addresses).collect()),
+            options => ("--node", options.iter().flat_map(|value| words(value)).collect()),
+        };
+        if has_foreign_syntax(&words) {
+            Failure::new(USAGE, format!("{source}: {FORM_MESSAGE}"))
+        } else {
+            failure
+        }
+    })
+}
+
+/// Splits the list into its entries, and opens each entry.
+fn open_entries(
     node_options: &[String],
     env_value: &str,
     open: impl Fn(&str) -> Result<RedisBackend, OpenError>,
@@ -364,6 +383,29 @@ mod tests {
         let message =
             error(None, "redis-sentinel://a?sentinelServiceName=m&sentinelPassword=x,secret").unwrap();
         assert!(message.contains("percent-encode commas") && !message.contains("secret"), "{message}");
+    }
+
+    #[test]
+    fn sentinels_in_another_clients_syntax_get_our_form() {
+        for list in [
+            "sentinel://localhost:26379",
+            "redis+sentinel://:secret@localhost:26379/main/1",
+            "Redis+Sentinel://a:26379,b:26379/main",
+            "redis://localhost:26379/2?master_name=main",
+            "redis://a:26379?sentinelServiceName=main",
+            "redis-sentinel://:secret@a:26379,b:26379/0#main",
+            "redis-sentinel://a:26379?sentinelMasterId=main",
+            "a:26379,b:26379,SERVICENAME=main,password=secret",
+            "redis:?host[a:26379]&redis_sentinel=main",
+            "redis-sentinel://a?sentinelServiceName=main,sentinel://b",
+        ] {
+            for message in [error(Some(list), ""), error(None, list)].map(Option::unwrap_or_default) {
+                assert!(message.ends_with(FORM_MESSAGE) && !message.contains("secret"), "{list}: {message}");
+            }
+        }
+        for list in ["redis://sentinel:port", "sentinel-1:7001,7002", "a:1,2 # no sentinel=here"] {
+            assert!(!error(None, list).unwrap().contains(FORM_MESSAGE), "{list}");
+        }
     }
 
     #[test]

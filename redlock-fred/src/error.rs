@@ -9,7 +9,10 @@ use std::io;
 
 use fred::error::{Error, ErrorKind};
 use redlock_core::{BackendError, BackendErrorKind};
-use redlock_protocol as server;
+use redlock_protocol::{
+    self as server,
+    sentinel::{ADDRESS_ADVICE, PASSWORD_ADVICE, TLS_ADVICE},
+};
 
 /// Converts a fred error into a `BackendError` of the appropriate kind.
 pub(crate) fn classify(error: Error) -> BackendError {
@@ -55,7 +58,7 @@ pub(crate) fn classify(error: Error) -> BackendError {
             BackendErrorKind::Indeterminate,
             "the server does not use TLS on this port (use a `redis://` URL)",
         ),
-        ErrorKind::Sentinel if error.details().starts_with("Missing primary address") => (
+        ErrorKind::Sentinel if error.details().starts_with(NO_PRIMARY) => (
             BackendErrorKind::Transient,
             "no Sentinel reported a usable primary (check the Sentinels and `sentinelServiceName`)",
         ),
@@ -121,6 +124,32 @@ pub(crate) fn classify_connect_error(error: Error) -> BackendError {
     classified
 }
 
+/// Converts the error of a failed attempt to connect through Sentinels, and adds advice on its likely cause.
+pub(crate) fn classify_sentinel_error(error: Error) -> BackendError {
+    // fred does not report a Sentinel's refusal, so a refused connection is the primary's.
+    if error.details().contains("ConnectionRefused") {
+        return classify_setup(error).with_advice(ADDRESS_ADVICE);
+    }
+    let may_be_login = reached_no_sentinel(&error) || error.details().starts_with("NOAUTH");
+    let classified = classify_setup(error);
+    if may_be_login && cfg!(feature = "sentinel-auth") {
+        classified.with_advice(PASSWORD_ADVICE)
+    } else {
+        classified
+    }
+}
+
+/// Applies [`classify_sentinel_error`], and suggests TLS if a server may have closed the connection.
+pub(crate) fn classify_plaintext_sentinel_error(error: Error) -> BackendError {
+    let may_be_closed = match error.kind() {
+        // fred takes a closed connection for an empty reply.
+        ErrorKind::Sentinel => reached_no_sentinel(&error) || error.details().starts_with(NO_PRIMARY),
+        _ => error_line(&error).is_none() && seems_closed_by_server(&error),
+    };
+    let classified = classify_sentinel_error(error);
+    if may_be_closed { classified.with_advice(TLS_ADVICE) } else { classified }
+}
+
 /// Returns whether a connection attempt seems to have failed because the server closed the connection.
 ///
 /// fred reports a closed connection in many different ways, so any unexplained error counts. A timeout does
@@ -160,6 +189,8 @@ pub(crate) fn error_line(error: &Error) -> Option<&str> {
     (has_code || *error.kind() == ErrorKind::Unknown && line != ABANDONED).then_some(line)
 }
 
+/// The start of fred's error for a Sentinel that has named no primary.
+const NO_PRIMARY: &str = "Missing primary address";
 /// fred's error for a command that a server of a Cluster has redirected instead of executing it.
 const REDIRECTED: &str = "Too many redirections.";
 /// fred's error for a command in flight to a server that is no longer a primary in the reloaded slot map.

@@ -29,6 +29,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 mod open;
+mod sentinel;
 mod url;
 mod watch;
 

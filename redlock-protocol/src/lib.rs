@@ -18,6 +18,8 @@ mod probe;
 mod reply;
 mod reports;
 mod scripts;
+#[doc(hidden)] // It is public only for the two adapters.
+pub mod sentinel;
 mod side_key;
 mod stamps;
 mod tracking;

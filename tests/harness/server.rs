@@ -111,11 +111,17 @@ impl Server {
 
     /// Starts a Sentinel whose configuration file contains `config`.
     pub fn start_sentinel(config: &str) -> Self {
-        let mut server = Self::prepare(&["--sentinel"]);
-        server.config = Some(config.to_owned());
-        server.spawn();
-        server.wait_until_ready();
-        server
+        Self::start_sentinel_at("127.0.0.1", config)
+    }
+
+    /// Starts a Sentinel at 127.0.0.2, which the library treats as another machine.
+    pub fn start_sentinel_elsewhere(config: &str) -> Self {
+        Self::start_sentinel_at("127.0.0.2", config)
+    }
+
+    fn start_sentinel_at(loopback: &'static str, config: &str) -> Self {
+        let config = Some(config.to_owned());
+        Self::start_all(vec![Self { loopback, config, ..Self::prepare(&["--sentinel"]) }]).remove(0)
     }
 
     /// Starts `number` independent servers.

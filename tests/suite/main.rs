@@ -131,6 +131,7 @@ mod servers {
     mod script_model;
     mod sent_commands;
     mod sentinel;
+    mod sentinel_mistakes;
     mod server_info;
     mod server_list;
     mod sharing;

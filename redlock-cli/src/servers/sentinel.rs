@@ -23,10 +23,7 @@ impl SentinelUrl {
     pub(super) fn parse(text: &str) -> Result<Self, OpenError> {
         let scheme =
             |name| Scheme::new(name, Path::Database).lists(&[NODE]).parameters(&[NAME, USER, PASSWORD]);
-        check(
-            text,
-            &["redis-sentinel", "rediss-sentinel", "valkey-sentinel", "valkeys-sentinel"].map(scheme),
-        )?;
+        check(text, &SCHEMES.map(scheme))?;
         Url::parse(text).map(Self).map_err(|_| InvalidUrl::Host.into())
     }
 
@@ -55,9 +52,9 @@ impl SentinelUrl {
         // The details of an error from redis-rs can quote a password.
         let refused =
             |_: RedisError| invalid("redis-rs does not accept the Sentinel URL or the certificates");
-        let client =
-            self.builder(&urls, &name).and_then(|builder| configure(builder).build()).map_err(refused)?;
-        Ok(RedisBackend::from_sentinel_client(client)
+        let (builder, sentinels) = self.builder(&urls, &name).map_err(refused)?;
+        let client = configure(builder).build().map_err(refused)?;
+        Ok(RedisBackend::from_sentinel_url(client, &sentinels)
             .with_name(format!("{name}@{}{database}", addresses.join(","))))
     }
 
@@ -77,23 +74,22 @@ impl SentinelUrl {
         [first].into_iter().chain(self.values(NODE)).map(ordinary).collect()
     }
 
-    fn builder(&self, urls: &[String], name: &str) -> RedisResult<Builder> {
+    /// Returns the client's builder, and the Sentinels' addresses.
+    fn builder(&self, urls: &[String], name: &str) -> RedisResult<(Builder, Vec<ConnectionAddr>)> {
         let servers =
             urls.iter().map(|url| url.as_str().into_connection_info()).collect::<RedisResult<Vec<_>>>()?;
-        let (login, addresses) =
-            (servers[0].redis_settings(), servers.iter().map(|server| server.addr().clone()));
-        let mut builder =
-            Builder::new(addresses, name, SentinelServerType::Master)?.set_client_to_redis_db(login.db());
+        let login = servers[0].redis_settings();
+        let addresses: Vec<_> = servers.iter().map(|server| server.addr().clone()).collect();
+        let mut builder = Builder::new(addresses.clone(), name, SentinelServerType::Master)?
+            .set_client_to_redis_db(login.db());
         if let ConnectionAddr::TcpTls { .. } = servers[0].addr() {
             builder = builder.set_client_to_redis_tls_mode(TlsMode::Secure);
         }
         builder = login.username().into_iter().fold(builder, Builder::set_client_to_redis_username);
         builder = login.password().into_iter().fold(builder, Builder::set_client_to_redis_password);
         builder = self.values(USER).fold(builder, Builder::set_client_to_sentinel_username);
-        Ok(self
-            .values(PASSWORD)
-            .filter(|it| !it.is_empty())
-            .fold(builder, Builder::set_client_to_sentinel_password))
+        let passwords = self.values(PASSWORD).filter(|it| !it.is_empty());
+        Ok((passwords.fold(builder, Builder::set_client_to_sentinel_password), addresses))
     }
 
     /// Returns the values of the query parameter `wanted`.
@@ -102,10 +98,36 @@ impl SentinelUrl {
     }
 }
 
+/// Returns whether the `words` of a server list describe Sentinels in another client's syntax.
+pub(super) fn has_foreign_syntax(words: &[&str]) -> bool {
+    let mentions_sentinel = |word: &&str| {
+        let word = word.to_ascii_lowercase();
+        let (scheme, rest) = word.split_once("://").unwrap_or(("", &word));
+        // A word such as `serviceName=main` is a parameter too. A host's name does not count.
+        let is_parameter = scheme.is_empty() && rest.contains('=');
+        let parameters = rest.split_once(['?', ';']).filter(|_| !is_parameter).map(|(_, query)| query);
+        let texts = [scheme, parameters.unwrap_or(if is_parameter { rest } else { "" })];
+        texts.iter().any(|text| ["sentinel", "master_name", "servicename"].iter().any(|it| text.contains(it)))
+    };
+    let is_ours = |url: &[&str]| {
+        SCHEMES.iter().any(|scheme| scheme_and_address(url[0]).0.eq_ignore_ascii_case(scheme))
+            && url.iter().any(|word| word.contains(NAME))
+    };
+    // A comma in a URL splits it into several words.
+    words
+        .chunk_by(|_, next| !next.contains("://"))
+        .any(|url| url.iter().any(mentions_sentinel) && !is_ours(url))
+}
+
 fn invalid(message: &str) -> OpenError {
     OpenError::Client(message.to_owned())
 }
 
+/// The message for a list that has [foreign syntax](has_foreign_syntax).
+pub(super) const FORM_MESSAGE: &str = "list the Sentinels in one URL of the form \
+     'redis-sentinel://a:26379?node=b:26379&sentinelServiceName=NAME'; a shell needs quotes around `&`, and \
+     `redlock run --help` explains logins and TLS";
+const SCHEMES: [&str; 4] = ["redis-sentinel", "rediss-sentinel", "valkey-sentinel", "valkeys-sentinel"];
 const NODE: &str = "node";
 const NAME: &str = "sentinelServiceName";
 const USER: &str = "sentinelUsername";
