@@ -252,11 +252,11 @@ pub(crate) struct Run {
     #[arg(help_heading = "Advanced")]
     pub(crate) allow_eviction: bool,
 
-    /// Let a server vote even if its uptime is unknown. A restart or an eviction can then give a lock two
-    /// holders.
+    /// Let a server vote even if the Redis user may not call INFO. A restart or an eviction can then give a
+    /// lock two holders.
     ///
-    /// Without this option, a server cannot vote if the Redis user may not call INFO. With --max-ttl, neither
-    /// can a server that does not report its uptime to scripts, such as Redis Cloud.
+    /// A server that allows INFO but does not report its uptime to scripts, such as Redis Cloud, votes by
+    /// default. With --max-ttl, such a server needs this option too.
     #[arg(long)]
     #[arg(help_heading = "Advanced")]
     pub(crate) unknown_uptime_votes: bool,
@@ -373,6 +373,8 @@ pub(crate) enum Orphans {
 /// Each server gets one line with its version and role, whether it can vote on new locks, and its clock skew.
 /// Warnings point out anything that puts locks at risk. The output may already be out of date when it is
 /// printed, so use `redlock run` if you need mutual exclusion.
+///
+/// Behind Sentinel, only the primary is checked. `status` checks neither the Sentinels nor any replicas.
 #[derive(Debug, Args)]
 #[command(after_help = help::long(&help::STATUS[..1]), after_long_help = help::long(&help::STATUS))]
 pub(crate) struct Status {
@@ -392,6 +394,18 @@ pub(crate) struct Status {
     #[arg(long, value_name = "NUMBER", requires = "resources", value_parser = clap::value_parser!(u32).range(1..=MAX_PERMITS))]
     pub(crate) permits: Option<u32>,
 
+    /// The TTL that the clients of these locks use [default: 30s, or --max-ttl if that is shorter].
+    ///
+    /// A server that has just started may have to wait for this long, so the votes and the exit code depend
+    /// on the TTL.
+    ///
+    /// Passing this option also removes the warning about a missing append-only file where the restart guard
+    /// protects the lock: the TTL is at most 1h, and the server is not local, reports its uptime, and is not
+    /// part of a Cluster or of replication. This assumes that all clients of a lock use the same TTL, and no
+    /// --at-least above a minute.
+    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    pub(crate) ttl: Option<Duration>,
+
     /// The --max-ttl that your clients use, if any. A server cannot vote on new locks until it has been
     /// running for TIME.
     #[arg(long, value_name = "TIME", value_parser = ttl)]
@@ -405,7 +419,7 @@ pub(crate) struct Status {
     #[arg(long)]
     pub(crate) allow_eviction: bool,
 
-    /// Report the votes for clients that use --unknown-uptime-votes.
+    /// Report the votes for clients that use --unknown-uptime-votes, and do not warn about a missing uptime.
     #[arg(long)]
     pub(crate) unknown_uptime_votes: bool,
 
@@ -423,6 +437,18 @@ pub(crate) struct Status {
 }
 
 impl Status {
+    /// Returns the TTL of the lock for which the votes are reported.
+    pub(crate) fn ttl(&self) -> Result<Duration, Failure> {
+        let max_ttl = self.max_ttl.unwrap_or(Duration::MAX);
+        match self.ttl {
+            None => Ok(DEFAULT_TTL.min(max_ttl)),
+            Some(ttl) if ttl <= max_ttl => Ok(ttl),
+            Some(_) => {
+                Err(Failure::new(USAGE, "--ttl exceeds --max-ttl, so clients would refuse such a lock"))
+            }
+        }
+    }
+
     /// Returns the rules that decide which servers may vote.
     pub(crate) fn admission(&self) -> Admission {
         admission(self.max_ttl, self.trust_restarted_servers, self.allow_eviction, self.unknown_uptime_votes)
@@ -441,8 +467,9 @@ pub(crate) struct Nodes {
     ///
     /// A primary behind Sentinels counts as one server. Write its URL in quotes, as in
     /// 'redis-sentinel://a:26379?node=b:26379&sentinelServiceName=main'. A login before the host is the
-    /// primary's, and the parameters sentinelUsername and sentinelPassword set the Sentinels' login. Use
-    /// rediss-sentinel:// for TLS. A failover can give a lock two holders.
+    /// primary's, and the parameters sentinelUsername and sentinelPassword set the Sentinels' login. In those
+    /// parameters, also percent-encode & and +. Use rediss-sentinel:// for TLS, which the Sentinels and the
+    /// primary must both offer. A failover can give a lock two holders.
     #[arg(long = "node", value_name = "URL", display_order = 0)]
     pub(crate) urls: Vec<String>,
 
@@ -549,7 +576,7 @@ fn timeout(text: &str) -> Result<Duration, &'static str> {
 
 const DEFAULT_WAIT_FOR_SERVERS: Duration = Duration::from_secs(5);
 const MAX_PERMITS: i64 = limits::MAX_KEYS as i64;
-pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(30);
+const DEFAULT_TTL: Duration = Duration::from_secs(30);
 /// The shortest TTL that the library accepts. The allowance for clock drift would use up a shorter TTL
 /// completely.
 const MIN_TTL: Duration = Duration::from_millis(3);

@@ -111,7 +111,7 @@ Exit codes (if several apply, the highest is used):
 
 const STATUS_OUTPUT: &str = "\
 A server's line has its version, role, uptime and eviction policy, and some of these phrases:
-  votes             the server would vote for a new run with the default TTL of 30s
+  votes             the server would vote for a new run that has the --ttl and no --at-least
   votes in 12s      the server has just started, and would vote after that time
   no vote           the server would not vote, for the reason that follows
   promoted replica  the server was a replica, so it can lack the old primary's newest locks
@@ -123,11 +123,11 @@ that server. For a held lock, `status` shows the holder and its --note. If --at-
 lock after its job has ended, `status` also shows how the job ended.
 
 These are the main reasons for a warning about a server:
-  no persistence  it has no append-only file, and you do not pass --max-ttl
-  recent start    it is too new to vote on a lock with a one-hour TTL, and you do not pass --max-ttl
+  no persistence  it has no append-only file, and neither --max-ttl nor --ttl shows that its
+                  locks are protected
   failover        it is a replica, was promoted from one, or belongs to a Cluster
-  no uptime       it does not report its uptime, and you pass neither --unknown-uptime-votes nor
-                  --trust-restarted-servers
+  no uptime       it does not report its uptime, so clients count its votes without a restart guard;
+                  --unknown-uptime-votes or --trust-restarted-servers silences this warning
   eviction        it can evict keys; --allow-eviction does not silence this warning
   clock skew      its clock is more than 1s off
 

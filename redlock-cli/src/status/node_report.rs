@@ -23,10 +23,10 @@ pub(crate) struct Facts {
     pub(crate) writes: Result<TrialWrite, BackendError>,
     pub(crate) server: Option<Arc<ServerInfo>>,
     pub(crate) uptime: Option<Duration>,
-    /// Whether the admission rules would let the server vote for a run with the default TTL.
+    /// Whether the admission rules would let the server vote for a run with the `--ttl`.
     pub(crate) eligibility: Eligibility,
-    /// How much longer the restart guard would make the server wait for a lock with a TTL of an hour.
-    pub(crate) longest_wait: Option<Duration>,
+    /// Whether the default restart guard protects locks with the `--ttl`, or `None` without that option.
+    pub(crate) guards_ttl: Option<bool>,
     pub(crate) skew: Option<Skew>,
     /// The name of an earlier node in the list that points to the same server, if there is one.
     pub(crate) same_as: Option<String>,
@@ -93,20 +93,11 @@ impl Skew {
 impl NodeReport {
     /// Evaluates the facts about a node, for clients that apply these `rules`.
     pub(crate) fn new(facts: Facts, rules: Admission) -> Self {
-        let (vote, max_ttl) = (vote(&facts), rules.max_ttl);
+        let vote = vote(&facts);
         let mut warnings = Vec::new();
         if facts.answered.is_ok() {
             let risks = facts.server.iter().flat_map(|server| server.risks());
-            let risks = risks.filter(|risk| max_ttl.is_none() || *risk != ServerRisk::ForgetsAtRestart);
-            warnings.extend(risks.map(|risk| risk.to_string()));
-            // With `max_ttl`, the vote's status shows the whole wait.
-            if let Some(wait) = facts.longest_wait.filter(|_| max_ttl.is_none()) {
-                warnings.push(format!(
-                    "the server has started recently, so it cannot vote on a lock with a TTL of an hour for \
-                     another {}; a shorter TTL waits for less",
-                    readable(wait)
-                ));
-            }
+            warnings.extend(risks.filter_map(|risk| warning(&risk, rules, facts.guards_ttl)));
             if facts.server.as_ref().is_some_and(|server| server.is_in_cluster) {
                 warnings.push(CLUSTER_WARNING.to_owned());
             }
@@ -202,6 +193,22 @@ impl VoteStatus {
     }
 }
 
+/// Returns the warning about `risk`, unless a restart guard protects the clients' locks from it.
+fn warning(risk: &ServerRisk, rules: Admission, guards_ttl: Option<bool>) -> Option<String> {
+    let advice = match risk {
+        ServerRisk::ForgetsAtRestart if rules.max_ttl.is_some() || guards_ttl == Some(true) => return None,
+        ServerRisk::ForgetsAtRestart if guards_ttl.is_none() => {
+            "; if all clients use one TTL, pass it as --ttl, which removes this warning where the restart \
+             guard protects the lock"
+        }
+        ServerRisk::WasPromoted => {
+            "; CONFIG RESETSTAT on the server removes this warning (Redis 7.0 or later)"
+        }
+        _ => "",
+    };
+    Some(format!("{risk}{advice}"))
+}
+
 /// Decides whether the node would vote for a new lock.
 fn vote(facts: &Facts) -> VoteStatus {
     let failed = |error: &BackendError| {
@@ -232,8 +239,8 @@ fn role(server: &ServerInfo) -> Option<&'static str> {
 
 const CLUSTER_WARNING: &str = "the server is one member of a Cluster, which redlock does not support and cannot \
      check; use standalone servers";
-const NO_UPTIME_WARNING: &str = "the server reports no uptime, so a restart can go unnoticed and give a lock two \
-     holders; pass --unknown-uptime-votes to accept that risk";
+const NO_UPTIME_WARNING: &str = "the server reports no uptime, and clients still count its votes, so a restart can \
+     give a lock two holders; to accept that risk and remove this warning, pass --unknown-uptime-votes";
 /// The largest clock skew that does not cause a warning. Clients propose fencing tokens based on their wall
 /// clocks, and a node caps a proposal at one second ahead of its own clock.
 const MAX_SKEW_MS: f64 = 1_000.0;
@@ -270,7 +277,7 @@ mod tests {
             server: Some(Arc::new(server)),
             uptime: Some(Duration::from_hours(1)),
             eligibility: Eligibility::default(),
-            longest_wait: None,
+            guards_ttl: None,
             skew: Some(Skew { ahead: -1.25, bound: 0.5 }),
             same_as: None,
         }

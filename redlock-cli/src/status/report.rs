@@ -8,7 +8,7 @@ use std::{
 
 use redlock_redis_rs::{
     BackendError, BackendErrorKind, KeyState, LockBackend, RedisBackend, Resources,
-    admission::{LONGEST_WAIT, NewLock, quorum},
+    admission::{NewLock, quorum},
 };
 
 use super::{
@@ -16,7 +16,7 @@ use super::{
     query::NodeQuery,
 };
 use crate::{
-    command_line::arguments::{DEFAULT_TTL, Status},
+    command_line::arguments::Status,
     exit::{NO_QUORUM, REJECTED, SUCCESS, TAKEN, UNDECIDED, WARNED},
     servers::eligibility::{Eligibility, observer},
 };
@@ -42,6 +42,7 @@ impl Report {
         nodes: &[RedisBackend],
         mut answers: Vec<NodeQuery>,
         resources: &Resources,
+        ttl: Duration,
         arguments: &Status,
     ) -> Self {
         let duplicates = count_each_server_once(nodes, &mut answers);
@@ -55,14 +56,10 @@ impl Report {
             let name = node.name().unwrap_or_default().to_owned();
             let (answered, writes) = (answer.reachable.clone(), answer.write.clone());
             let (voter, rules) = (observer(nodes.len()), arguments.admission());
-            let eligibility_for = |ttl: Duration| {
-                let lock = NewLock::plain(ttl.min(rules.max_ttl.unwrap_or(ttl)));
-                Eligibility::of(latest, &voter, rules, lock, Instant::now())
-            };
-            let (eligibility, longest_wait) =
-                (eligibility_for(DEFAULT_TTL), eligibility_for(LONGEST_WAIT).wait);
+            let eligibility = Eligibility::of(latest, &voter, rules, NewLock::plain(ttl), Instant::now());
+            let guards_ttl = arguments.ttl.map(|ttl| rules.guards_restart(latest, ttl));
             let uptime = latest.uptime.at_least();
-            Facts { name, answered, writes, server, uptime, eligibility, longest_wait, skew, same_as }
+            Facts { name, answered, writes, server, uptime, eligibility, guards_ttl, skew, same_as }
         });
         let nodes: Vec<_> = facts.map(|facts| NodeReport::new(facts, arguments.admission())).collect();
         let resource_report = |(position, name): (usize, &str)| {

@@ -153,22 +153,49 @@ fn server_that_loaded_a_snapshot_waits_unless_it_is_trusted() {
     assert_eq!(codes(&servers, "--trust-restarted-servers --max-ttl 1m "), [64, 64]);
 }
 
-#[test]
-fn status_warns_of_a_long_wait_with_or_without_a_file() {
-    let warnings = |servers: &[Server], options: &str| {
-        let status = CommandLine::new(servers, &format!("status --timeout 20s {options}")).finish();
-        let is_about_the_wait =
-            |line: &&str| line.contains("warning: ") && line.contains("of an hour for another");
-        status.out.lines().filter(is_about_the_wait).map(str::to_owned).collect::<Vec<_>>()
+#[rstest]
+fn status_agrees_with_a_run_that_has_its_ttl(#[values("no", "yes")] has_file: &str) {
+    drop(CommandLine::without_nodes(""));
+    let mut servers = [(); 3].map(|()| Server::start_elsewhere(&["--appendonly", has_file]));
+    let codes_for = |servers: &[Server], ttl| {
+        let run = format!("run --no-wait --wait-for-servers 0 --ttl {ttl} x -- true");
+        let status = format!("status --timeout 20s --ttl {ttl}");
+        [&run, &status, &format!("{status} --strict")]
+            .map(|line| CommandLine::new(servers, line).finish().code)
     };
-    let servers = ["no", "yes"].map(|has_file| Server::start_elsewhere(&["--appendonly", has_file]));
-    let waits = warnings(&servers, "");
-    let is_long = |wait: &String| wait.contains("another 1h") || wait.contains("another 59m");
-    assert!(waits.len() == 2 && waits.iter().all(is_long), "{waits:?}");
-    for options in ["--trust-restarted-servers", "--max-ttl 1m"] {
-        assert_eq!(warnings(&servers, options), [""; 0]);
+    // The short TTL has a short timeout, which a busy machine can exceed.
+    assert!(soon(|| codes_for(&servers, "3s") == [0, 0, 0]), "{:?}", codes_for(&servers, "3s"));
+    assert_eq!(codes_for(&servers, "30m"), [69, 69, 69]);
+    servers[0].kill();
+    assert!(soon(|| codes_for(&servers, "3s") == [0, 0, 2]), "{:?}", codes_for(&servers, "3s"));
+    servers.iter_mut().for_each(Server::restart);
+    assert_eq!(codes_for(&servers, "30m"), [if has_file == "yes" { 0 } else { 69 }; 3]);
+}
+
+#[test]
+fn ttl_removes_the_warning_about_a_missing_file_only_where_the_guard_protects_the_lock() {
+    let warning = |server: &Server, options: &str| {
+        let line = format!("status --timeout 20s {options}");
+        let status = CommandLine::new(slice::from_ref(server), &line).finish();
+        status.out.lines().find(|line| line.contains("warning: the server has no append")).map(str::to_owned)
+    };
+    let (remote, local) = (Server::start_elsewhere(&[]), Server::start());
+    assert!(warning(&remote, "").unwrap().contains("pass it as --ttl"));
+    assert_eq!(warning(&remote, "--ttl 1h"), None);
+    for options in ["--ttl 61m", "--ttl 30s --trust-restarted-servers"] {
+        assert!(warning(&remote, options).is_some(), "{options}");
     }
-    assert_eq!(warnings(&[Server::start()], ""), [""; 0]);
+    assert!(warning(&local, "--ttl 30s").is_some());
+
+    local.command::<()>(&["REPLICAOF", "127.0.0.2", &remote.port().to_string()]);
+    assert!(soon(|| remote.info("replication", "connected_slaves") == 1.0));
+    assert!(warning(&remote, "--ttl 30s").is_some());
+}
+
+#[test]
+fn status_refuses_a_ttl_above_max_ttl() {
+    let status = CommandLine::new(&[Server::start()], "status --ttl 61s --max-ttl 1m").finish();
+    assert!(status.code == 64 && status.err.contains("--ttl exceeds --max-ttl"), "{status:?}");
 }
 
 #[test]

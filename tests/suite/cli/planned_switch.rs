@@ -42,7 +42,7 @@ fn job_survives_the_switch_and_old_primary_restarts_as_a_replica() {
     assert!(!group.old.is_primary());
 
     let status = || group.command("status --timeout 20s x").finish().out;
-    assert!(status().contains("promoted"));
+    assert!(status().contains("CONFIG RESETSTAT"));
     group.new.command::<()>(&["CONFIG", "RESETSTAT"]);
     // Redis 6.2 lacks the statistic that shows a promotion, so it has nothing to reset.
     let has_statistic =
