@@ -115,6 +115,26 @@ fn operator_can_stop_after_any_step(#[case] last: usize) {
     });
 }
 
+/// The replica lags, so the switch may finish only after the operator has decided to stop.
+#[test]
+fn printed_cleanup_after_an_early_stop_leaves_one_primary_after_restarts() {
+    let mut group = Group::start();
+    group.new.pause();
+    group.old.command::<()>(&["SET", "shop:cart", "socks"]);
+    assert_eq!(group.follow([1]), Ok(()));
+    group.new.resume();
+
+    let section = paragraphs(PAGE, "A planned switch");
+    let cleanup = section.iter().find(|text| text.contains("If you stop early")).unwrap();
+    assert!(cleanup.contains("finish step 2") && cleanup.contains("`CONFIG REWRITE` on both servers"));
+    assert_eq!(group.follow([2]), Ok(()));
+    for server in [&mut group.old, &mut group.new] {
+        server.command::<()>(&["CONFIG", "REWRITE"]);
+        server.restart();
+    }
+    assert_ne!(group.old.is_primary(), group.new.is_primary());
+}
+
 #[test]
 #[ignore = "takes 70 s"]
 fn late_sentinel_failover_does_not_switch_back() {
