@@ -45,22 +45,16 @@ impl Sent {
             (sent, None)
         };
         let sighting = Sighting { answer, lifetime: lifetime.as_deref(), sent, now };
-        let check_new = || node.voter.check_new(admission, &sighting, request.claim.lock);
-        let verdict = match (&request.action, is_grant) {
-            (Action::Acquire(..), _) | (Action::Raise(_), true) => {
-                Some(report(node, answer, sent, check_new()))
+        let check_new = || {
+            let admitted = node.voter.check_new(admission, &sighting, request.claim.lock);
+            // A refused extension is checked too, but it does not ask for a vote on a new lock.
+            if let Action::Extend(..) = request.action {
+                admitted
+            } else {
+                report(node, answer, sent, admitted)
             }
-            // This verdict decides whether a failed extension may write the keys to the node.
-            (Action::Extend(..), false) => Some(check_new()),
-            // A takeover has a new lock token and an empty ledger, so it has no vote to renew.
-            (Action::Extend(..) | Action::Replace(..), true) => {
-                Some(admission.check_held(&sighting, vote_end))
-            }
-            (Action::Shorten(_), true) => Some(Ok(())),
-            // A restore is not a vote, because a node that already has the keys grants it without extending
-            // them.
-            _ => None,
         };
+        let verdict = admission.verdict(request.kind(), is_grant, &sighting, vote_end, check_new);
         if let Action::Acquire(ttl, _) | Action::Extend(ttl, _) | Action::Replace(_, ttl) = request.action
             && is_grant
             && admission.is_strict()

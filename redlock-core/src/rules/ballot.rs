@@ -1,4 +1,4 @@
-//! Decides which replies are votes, whether a round has won, and where an extension may write keys.
+//! Decides which replies are votes, and whether a round has won.
 //!
 //! [`Ballot::count`] is the only code that turns a grant into a vote, and [`Ballot::won`] is the only code
 //! that creates a [`Won`]. A lock cannot be created or extended without that proof.
@@ -97,9 +97,13 @@ impl Ballot {
         (self.tally, self.counted) = (self.tally.cleared(), 0);
     }
 
-    /// Takes new `replies`, without counting them yet. Each node may send one reply.
+    /// Takes new `replies`, without counting them yet. A node's second reply is ignored.
     pub(crate) fn receive(&mut self, replies: &mut Vec<NodeReply>) {
-        self.replies.append(replies);
+        for reply in replies.drain(..) {
+            if self.replies.iter().all(|earlier| earlier.node != reply.node) {
+                self.replies.push(reply);
+            }
+        }
     }
 
     /// Counts the new replies. If the round has a deadline, `now` must have been read after they arrived.
@@ -136,21 +140,6 @@ impl Ballot {
     /// Returns the proof of the round's success, if it has a term and a quorum.
     pub(crate) fn won(&self) -> Option<Won> {
         self.term.filter(|_| self.tally.decision() == Decision::Succeeded).map(Won)
-    }
-
-    /// Returns whether an extension may write the keys to the node that has sent `reply`. Set
-    /// `may_have_had_them` if an earlier request may have written them there.
-    ///
-    /// After a success, every node that refused gets the keys, for example because it lost its data. After a
-    /// failure that does not prove a loss, only nodes that never had the keys get them, because the next
-    /// extension may need their votes. Keys that have vanished are not restored then, because another client
-    /// may have held the lock in the meantime. Nor are keys written to a node that may not vote on a new
-    /// lock, because it may have forgotten its vote for another client.
-    pub(crate) fn may_restore(&self, reply: &NodeReply, may_have_had_them: bool) -> bool {
-        matches!(reply.outcome, NodeOutcome::Refused)
-            && !self.is_closed()
-            && !self.tally.no_quorum_holds()
-            && (self.won().is_some() || reply.accepts_new_keys() && !may_have_had_them)
     }
 
     /// Returns whether the latest replies were counted after the deadline, or at an unknown time.

@@ -14,6 +14,7 @@ use crate::{
         guard::{ServerHistory, uptime::UptimeReading},
         quorum::quorum,
         reply::Standing,
+        restoring::Restorable,
     },
 };
 
@@ -143,6 +144,14 @@ fn grants_that_are_counted_at_an_unknown_time_do_not_win() {
 }
 
 #[test]
+fn second_reply_from_one_node_is_ignored() {
+    let mut ballot = ballot(3);
+    ballot.receive(&mut vec![grant(0).into_reply(0, false), grant(1).into_reply(0, false)]);
+    ballot.count(Some(at(0)));
+    assert!(ballot.won().is_none() && ballot.replies().len() == 1);
+}
+
+#[test]
 fn refusals_of_waiting_servers_show_no_holder_but_prove_a_loss() {
     let ballot = |is_extension| counted(&[refusal(0, false), refusal(1, false)], is_extension, Some(0));
     assert_eq!(ballot(false).tally().count_of(Vote::No), 0);
@@ -161,7 +170,7 @@ fn failed_extension_writes_keys_only_to_a_voting_server_that_never_had_them() {
     ] {
         let ballot = counted(replies, true, Some(now));
         assert_eq!(
-            [false, true].map(|had| ballot.may_restore(&ballot.replies()[0], had)),
+            [false, true].map(|had| Restorable::after_round(&ballot, |_| had).is_some()),
             expected,
             "{case}"
         );
