@@ -6,6 +6,7 @@ mod command;
 mod denial;
 mod dialect;
 mod error;
+mod first_reports;
 mod futures;
 #[cfg(fuzzing)]
 pub mod fuzzing;

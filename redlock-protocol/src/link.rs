@@ -26,9 +26,10 @@ use crate::{
     client::{ClientConnection, Connect, LeadsTo},
     command::Command,
     error::{Connection, classify_in, of_request},
+    first_reports::FirstReports,
     known_server::{KnownServer, now},
     reply::Value,
-    reports::{FirstReply, ReportCache},
+    reports::ReportCache,
     scripts::Script,
     watcher::Watcher,
 };
@@ -146,9 +147,9 @@ impl<C: ClientConnection> Link<C> {
         connect: Connect<C>,
         leads_to: LeadsTo,
         watcher: Option<Arc<Watcher>>,
-        first_reply: Arc<FirstReply>,
+        first_reports: Arc<FirstReports>,
     ) -> Self {
-        let link = Self::from_parts(ConnectionState::Closed, NO_CONNECTION, leads_to, first_reply);
+        let link = Self::from_parts(ConnectionState::Closed, NO_CONNECTION, leads_to, first_reports);
         Self { connect: Some(connect), watcher, ..link }
     }
 
@@ -157,9 +158,9 @@ impl<C: ClientConnection> Link<C> {
         connection: C,
         leads_to: LeadsTo,
         connecting_on: Arc<ConnectingOn>,
-        first_reply: Arc<FirstReply>,
+        first_reports: Arc<FirstReports>,
     ) -> Self {
-        let link = Self::from_parts(ConnectionState::Open(connection), 1, leads_to, first_reply);
+        let link = Self::from_parts(ConnectionState::Open(connection), 1, leads_to, first_reports);
         Self { connecting_on: Some(connecting_on), ..link }
     }
 
@@ -167,7 +168,7 @@ impl<C: ClientConnection> Link<C> {
         connection: ConnectionState<C>,
         latest: u64,
         leads_to: LeadsTo,
-        first_reply: Arc<FirstReply>,
+        first_reports: Arc<FirstReports>,
     ) -> Self {
         let state = State {
             connection,
@@ -186,7 +187,7 @@ impl<C: ClientConnection> Link<C> {
             state: Mutex::new(state),
             overdue_attempt: Default::default(),
             watcher: None,
-            reports: ReportCache::new(first_reply),
+            reports: ReportCache::new(first_reports),
             plain_info_failed: Mutex::default(),
         }
     }

@@ -28,8 +28,8 @@ use crate::{
     command::Command,
     dialect::Dialect,
     error::is_wrong_type,
+    first_reports::FirstReports,
     link::{Deadline, Link},
-    reports::FirstReply,
     tracking::Tracking,
 };
 
@@ -91,9 +91,9 @@ impl<C: ClientConnection> Node<C> {
     /// Each script that requests a new lock therefore also identifies its server, for the restart guard. The
     /// node reports no server ID, and cannot watch keys.
     pub fn over(connection: C, leads_to: LeadsTo) -> Self {
-        let (connecting_on, first_reply) = (Arc::new(ConnectingOn::here()), Arc::<FirstReply>::default());
+        let (connecting_on, first_reports) = (Arc::new(ConnectingOn::here()), Arc::<FirstReports>::default());
         let links = PerRuntime::new(move || {
-            Link::caller_managed(connection.clone(), leads_to, connecting_on.clone(), first_reply.clone())
+            Link::caller_managed(connection.clone(), leads_to, connecting_on.clone(), first_reports.clone())
         });
         Self::new(links, leads_to, Arc::new(true.into()))
     }
@@ -106,10 +106,10 @@ impl<C: ClientConnection> Node<C> {
             let flag = flag.clone();
             Box::pin(connect().inspect_ok(move |_| flag.store(true, Ordering::SeqCst)))
         });
-        let first_reply = Arc::<FirstReply>::default();
+        let first_reports = Arc::<FirstReports>::default();
         let links = PerRuntime::new(move || {
             let watcher = tracking.as_ref().map(|tracking| Arc::new(tracking.watcher()));
-            Link::new(connect.clone(), leads_to, watcher, first_reply.clone())
+            Link::new(connect.clone(), leads_to, watcher, first_reports.clone())
         });
         Self::new(links, leads_to, has_ever_connected)
     }

@@ -7,7 +7,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -22,17 +22,14 @@ use redlock_core::{
 
 use crate::{
     client::{Access, LeadsTo},
+    first_reports::FirstReports,
     info::Report,
     known_server::{PROBE_INTERVAL, now},
 };
 
-/// The ID of the first server that reported through a node, and the time of that reply.
-pub(crate) type FirstReply = OnceLock<(Vec<u8>, Instant)>;
-
 /// The cached reports of the servers behind one link.
 pub(crate) struct ReportCache {
-    /// All links of a node share this value.
-    first_reply: Arc<FirstReply>,
+    first_reports: Arc<FirstReports>,
     state: Mutex<State>,
 }
 
@@ -79,8 +76,8 @@ pub(crate) struct Question<'a> {
 }
 
 impl ReportCache {
-    pub(crate) fn new(first_reply: Arc<FirstReply>) -> Self {
-        Self { first_reply, state: Mutex::default() }
+    pub(crate) fn new(first_reports: Arc<FirstReports>) -> Self {
+        Self { first_reports, state: Mutex::default() }
     }
 
     /// Returns a question for a request that starts at `now`, unless enough questions are in flight or the
@@ -124,16 +121,14 @@ impl ReportCache {
     /// The report is ignored unless [`record_use`](Self::record_use) has been called for that server.
     pub(crate) fn record(&self, id: &[u8], report: &[u8], sent: Instant, access: Access) {
         let now = now();
-        let (first_id, first_reply) = self.first_reply.get_or_init(|| (id.to_vec(), now));
         let mut report = Report::parse(report, sent, now);
         let (uptime, info) = (report.facts(now).uptime.at_least(), report.info_mut());
         access.add_to(info);
-        // The uptime is a lower bound, so the last shard of a new Cluster can seem too young, and then waits.
-        // With a tolerance, a shard could grant a held lock just after a restart.
-        let is_young = |uptime| uptime < sent.saturating_duration_since(*first_reply);
+        self.first_reports.apply(info, uptime, sent, now);
+        let is_newer = self.first_reports.is_newer(id, uptime, sent, now);
         let servers = &mut self.state().servers;
         let Some(server) = servers.get_mut(id) else { return };
-        let is_replacement = server.has_restarted || id != first_id && uptime.is_some_and(is_young);
+        let is_replacement = server.has_restarted || is_newer;
         (info.id, info.unpinned) =
             (None, Some(Unpinned { is_replacement, may_be_local: access.hides_address }));
         server.report = Some((report.info, sent));
@@ -234,13 +229,6 @@ mod tests {
         assert_eq!((questions.len(), &*questions[0].fresh), (MAX_QUESTIONS, "<01234567>"));
         drop(questions);
         assert!(ask().is_some());
-    }
-
-    #[test]
-    fn shard_that_starts_just_after_the_first_reply_is_a_replacement() {
-        let reports = ReportCache::new(Arc::new((b"first".to_vec(), now()).into()));
-        let sent = reports.first_reply.get().unwrap().1 + Duration::from_millis(9_100);
-        assert!(record(&reports, "restarted", 9, sent));
     }
 
     #[test]

@@ -1,7 +1,11 @@
 //! Tests the restart guard over a caller's connection and on a Cluster, where each reply can come from
 //! another server.
 
-use std::{assert_matches, sync::Arc, time::Duration};
+use std::{
+    assert_matches, mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use futures_util::future::join_all;
 use redlock_core::{Error, LockBackend, LockRequest, Redlock, RedlockBuilder, TokioRuntime};
@@ -148,6 +152,67 @@ async fn only_server_with_a_file_counts_as_new_until_it_is_replaced(
     server.restart_empty();
     let error = waits(redlock.lock("x", TTL)).await;
     assert!(!error.contains("--appendonly"), "{error}");
+}
+
+/// Calls `check` until the lock manager has asked `server` for a further report, and then once more.
+async fn through_the_next_report(server: &Server, mut check: impl AsyncFnMut()) {
+    // A request without a report calls `INFO` once, and so does each reading of the statistics.
+    let (mut before, start) = (server.calls("info"), Instant::now());
+    loop {
+        check().await;
+        if mem::replace(&mut before, server.calls("info")) + 2 < before {
+            return check().await;
+        }
+        assert!(start.elapsed() < SOON, "the lock manager asked for no report");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}
+
+async fn wait_for_rewrite(server: &Server) {
+    assert!(eventually(SOON, || server.info("persistence", "aof_last_rewrite_time_sec") >= 0.0).await);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_keeps_voting_after_a_rewrite_or_a_new_replica(
+    #[values(Adapter::RedisRs, Adapter::Fred)] adapter: Adapter,
+) {
+    let (server, replica) = (Server::start_elsewhere(&["--appendonly", "yes"]), Server::start());
+    let redlock = over(adapter, &server.url()).await.build().unwrap();
+    let lock = async || drop(redlock.lock("x", 10 * TTL).await.unwrap().unlock().await);
+    lock().await;
+    server.command::<String>(&["BGREWRITEAOF"]);
+    wait_for_rewrite(&server).await;
+    replica.command::<()>(&["REPLICAOF", "127.0.0.2", &server.port().to_string()]);
+    assert!(eventually(SOON, || server.info("replication", "connected_slaves") == 1.0).await);
+    through_the_next_report(&server, lock).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shard_of_a_cluster_that_has_reloaded_its_file_keeps_voting_after_a_rewrite() {
+    let mut cluster = Cluster::start(1, &["--appendonly", "yes", "--cluster-node-timeout", "600000"]);
+    until_serving(&cluster).await;
+    cluster.servers[0].command::<()>(&["SET", "data", "1"]);
+    cluster.servers[0].restart();
+    until_serving(&cluster).await;
+    let (server, seed) = (&cluster.servers[0], Proxy::to(&cluster.servers[0]));
+    let redlock = builder(Adapter::RedisRs.open_cluster(&seed.listen_elsewhere())).build().unwrap();
+    let lock = async || drop(redlock.lock("x", 10 * TTL).await.unwrap().unlock().await);
+    lock().await;
+    server.command::<String>(&["BGREWRITEAOF"]);
+    wait_for_rewrite(server).await;
+    through_the_next_report(server, lock).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn turning_on_the_append_only_file_does_not_end_a_wait() {
+    let server = Server::start_elsewhere(&[]);
+    let redlock = over(Adapter::RedisRs, &server.url()).await.build().unwrap();
+    let check = async || drop(waits(redlock.try_lock("x", 10 * TTL)).await);
+    check().await;
+    server.command::<()>(&["CONFIG", "SET", "appendonly", "yes"]);
+    wait_for_rewrite(&server).await;
+    through_the_next_report(&server, check).await;
 }
 
 /// Such a node can fail over unnoticed, and its extensions do not identify their server.

@@ -33,7 +33,7 @@ impl NewLock {
 /// harmless restart would lock a daily job out for a day.
 pub(crate) const SHORT_WAIT: Duration = Duration::from_mins(1);
 /// The longest wait of any server.
-pub(crate) const LONGEST_WAIT: Duration = Duration::from_hours(1);
+pub const LONGEST_WAIT: Duration = Duration::from_hours(1);
 
 #[cfg(test)]
 mod tests {

@@ -27,7 +27,8 @@ impl UptimeReading {
     }
 
     /// Returns whether `next` is a later reading whose uptime is lower by more than the uptime's error.
-    pub(super) fn falls_to(self, next: Self) -> bool {
+    #[must_use]
+    pub fn falls_to(self, next: Self) -> bool {
         let is_lower = |(uptime, before): (_, Duration)| uptime < before.saturating_sub(UPTIME_ERROR);
         next.uptime.zip(self.uptime).is_some_and(is_lower) && next.sent >= self.sent
     }
