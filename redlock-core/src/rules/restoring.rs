@@ -4,12 +4,16 @@
 //! holder. The request that restores keys therefore needs a [`Restorable`], which only this module creates:
 //! for the refusals of an extension or a takeover, for an extension's stragglers, and for spreading.
 
-use std::sync::Arc;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use crate::{
     backend::{Answer, inspect::KeyState},
     rules::{
         ballot::{Ballot, Won},
+        drift::{Drift, Ttl},
         quorum::quorum,
         reply::{NodeOutcome, NodeReply},
     },
@@ -63,6 +67,32 @@ impl Stragglers {
     }
 }
 
+/// The period in which a new lock may be spread.
+///
+/// A restarted server may have forgotten its vote for a competitor whose attempt is still running. That
+/// attempt must end before the holder's first keys expire, or both clients could count the same server. The
+/// period ignores extensions, because a failed extension leaves some of those keys unchanged.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SpreadingPeriod {
+    /// The end of the validity of the keys with which the lock was acquired.
+    keys_last_until: Instant,
+    margin: Duration,
+}
+
+impl SpreadingPeriod {
+    /// Returns the period for a lock that has been `won` with keys of this `ttl`.
+    pub(crate) fn new(won: &Won, ttl: Ttl, drift: Drift) -> Self {
+        Self {
+            keys_last_until: won.term().start() + drift.validity(ttl),
+            margin: MIN_MARGIN.max(ttl.get() / 2),
+        }
+    }
+
+    pub(crate) fn contains(self, now: Instant) -> bool {
+        self.keys_last_until.saturating_duration_since(now) >= self.margin
+    }
+}
+
 /// The reads with which one try of spreading confirms that the lock still has its quorum.
 ///
 /// A lock that has lost its majority must not regain it. Otherwise its holder would never learn that another
@@ -93,8 +123,17 @@ impl Confirmation {
         self.servers.len() >= self.needed
     }
 
-    /// Returns the nodes that are `missing` the keys, if a quorum has confirmed the lock.
-    pub(crate) fn restorable(self, missing: Vec<usize>) -> Option<Restorable> {
-        Restorable::unless_empty(missing).filter(|_| self.has_quorum())
+    /// Returns the nodes that are `missing` the keys, if a quorum has confirmed the lock and `now` is within
+    /// its `period`.
+    pub(crate) fn restorable(
+        self,
+        missing: Vec<usize>,
+        period: SpreadingPeriod,
+        now: Instant,
+    ) -> Option<Restorable> {
+        Restorable::unless_empty(missing).filter(|_| self.has_quorum() && period.contains(now))
     }
 }
+
+/// The least validity that must be left for a write. It covers two default timeouts of a short TTL.
+const MIN_MARGIN: Duration = Duration::from_millis(500);
