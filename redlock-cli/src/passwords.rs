@@ -35,8 +35,10 @@ pub(crate) fn hide_in_json(json: &mut Value) {
 /// message must not repeat a whole command line with such a word, because [`hide`] recognizes only the
 /// passwords that are in one piece.
 pub(crate) fn may_be_in(word: &str) -> bool {
-    let is_secret =
-        |name: &str| ["pass", "pwd", "auth", "secret", "token"].iter().any(|it| name.contains(it));
+    let is_secret = |name: &str| {
+        let name = name.trim_end_matches(['[', ']']);
+        ["pass", "password", "passwd", "pwd", "auth", "secret", "token"].iter().any(|it| name.ends_with(it))
+    };
     // The text before each `=` ends with the name of a parameter.
     let has_parameter = word.to_lowercase().rsplit('=').skip(1).any(is_secret);
     word.contains('@') || has_parameter || !secrets_in(word).is_empty()
@@ -66,7 +68,11 @@ fn secrets_in(word: &str) -> Vec<Secret> {
     }
     for (start, _) in word.match_indices(['?', '&', ';', ',']) {
         let Some((key, rest)) = word[start..].split_once('=') else { continue };
-        if is_password_parameter(&key[1..]) {
+        // Lock names and notes have commas too, so only the clearest name counts after a comma.
+        let is_password = key
+            .strip_prefix(',')
+            .map_or_else(|| is_password_parameter(&key[1..]), |name| name.eq_ignore_ascii_case("password"));
+        if is_password {
             let values = spellings(rest.split('&').next().unwrap_or_default());
             secrets.extend(values.map(|value| Secret { label: format!("{key}="), value, min_len: 1 }));
         }
@@ -149,6 +155,7 @@ mod tests {
             ("https://a?cache_bypass=1&x&Bypass=1", "https://a?cache_bypass=1&x&Bypass=1"),
             ("https://a?standbypass=pw&telecomPass=pw", "https://a?standbypass=***&telecomPass=***"),
             ("a:6379,password=pw", "a:6379,password=***"),
+            ("job,auth=ldap,pass=2", "job,auth=ldap,pass=2"),
             ("tcp://a?auth=pw&oauth=1", "tcp://a?auth=***&oauth=1"),
             ("redis://a:6379", "redis://a:6379"),
             ("redis://@a?pass=", "redis://@a?pass="),
@@ -159,6 +166,11 @@ mod tests {
         ] {
             assert_eq!(replace(&secrets_in(word), word), shown);
         }
+    }
+
+    #[test]
+    fn option_that_only_begins_like_a_password_parameter_may_be_repeated() {
+        assert!(!may_be_in("--author=bob") && may_be_in("a,Auth=pw"));
     }
 
     #[test]

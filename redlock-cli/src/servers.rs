@@ -403,7 +403,12 @@ mod tests {
                 assert!(message.ends_with(FORM_MESSAGE) && !message.contains("secret"), "{list}: {message}");
             }
         }
-        for list in ["redis://sentinel:port", "sentinel-1:7001,7002", "a:1,2 # no sentinel=here"] {
+        for list in [
+            "'redis-sentinel://a?sentinelServiceName=main'",
+            "redis://sentinel:port",
+            "sentinel-1:7001,7002",
+            "a:1,2 # no sentinel=here",
+        ] {
             assert!(!error(None, list).unwrap().contains(FORM_MESSAGE), "{list}");
         }
     }

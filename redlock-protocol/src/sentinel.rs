@@ -11,8 +11,8 @@ use redlock_core::{BackendError, BackendErrorKind};
 #[must_use]
 pub fn local_primary(address: impl Display) -> BackendError {
     let message = format!(
-        "the Sentinels are on other machines, but announce the primary as {address}, which is this machine; put \
-         the primary's network address in their `sentinel monitor` setting, or, if a Sentinel does run on this \
+        "the Sentinels are on other machines, but announce the primary at the local address {address}; put the \
+         primary's network address in their `sentinel monitor` setting, or, if a Sentinel does run on this \
          machine, list that Sentinel as `localhost`"
     );
     BackendError::new(BackendErrorKind::Rejected, message)
@@ -23,6 +23,6 @@ pub const ADDRESS_ADVICE: &str =
     "if the primary is running, check that clients can reach the address in `sentinel monitor`";
 /// The advice for a `redis-sentinel://` URL whose login to the Sentinels has failed.
 pub const PASSWORD_ADVICE: &str =
-    "the Sentinels' password is the URL's `sentinelPassword`, in which `+` must be written as `%2B`";
+    "put the Sentinels' password in the URL's `sentinelPassword`, and write `+` there as `%2B`";
 /// The advice for a `redis-sentinel://` URL whose plaintext connection a server has closed.
 pub const TLS_ADVICE: &str = "if the port requires TLS, use `rediss-sentinel://`";

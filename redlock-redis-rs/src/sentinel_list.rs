@@ -1,7 +1,7 @@
 //! Detects and explains mistakes in a Sentinel deployment, from the addresses that the user has listed.
 
-use redis::{Client, ConnectionAddr, RedisError};
-use redlock_core::{BackendError, BackendErrorKind};
+use redis::{Client, ConnectionAddr, ErrorKind, RedisError};
+use redlock_core::BackendError;
 use redlock_protocol::sentinel::{ADDRESS_ADVICE, PASSWORD_ADVICE, TLS_ADVICE, local_primary};
 
 use crate::{connection::Location, error::classify, url};
@@ -42,13 +42,11 @@ impl SentinelList {
 
     /// Converts the error of a lookup that reached no usable Sentinel.
     pub(crate) fn sentinel_error(self, error: RedisError) -> BackendError {
-        let (tls_advice, error) = (self.tls_advice(&error), classify(error).with_advice(SENTINELS_FAILED));
-        let has_login_failed = self.is_one_url && error.kind() == BackendErrorKind::Rejected;
-        has_login_failed
-            .then_some(PASSWORD_ADVICE)
-            .or(tls_advice)
-            .into_iter()
-            .fold(error, BackendError::with_advice)
+        let has_login_failed = error.kind() == ErrorKind::AuthenticationFailed
+            || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"));
+        let advice =
+            if has_login_failed && self.is_one_url { Some(PASSWORD_ADVICE) } else { self.tls_advice(&error) };
+        advice.into_iter().fold(classify(error).with_advice(SENTINELS_FAILED), BackendError::with_advice)
     }
 
     /// Suggests TLS if a server has closed a plaintext connection, as a TLS port does.

@@ -443,9 +443,7 @@ impl Status {
         match self.ttl {
             None => Ok(DEFAULT_TTL.min(max_ttl)),
             Some(ttl) if ttl <= max_ttl => Ok(ttl),
-            Some(_) => {
-                Err(Failure::new(USAGE, "--ttl exceeds --max-ttl, so clients would refuse such a lock"))
-            }
+            Some(_) => Err(Failure::new(USAGE, "--ttl must not exceed --max-ttl")),
         }
     }
 

@@ -111,7 +111,7 @@ Exit codes (if several apply, the highest is used):
 
 const STATUS_OUTPUT: &str = "\
 A server's line has its version, role, uptime and eviction policy, and some of these phrases:
-  votes             the server would vote for a new run that has the --ttl and no --at-least
+  votes             the server would vote for a new run with this TTL and no --at-least
   votes in 12s      the server has just started, and would vote after that time
   no vote           the server would not vote, for the reason that follows
   promoted replica  the server was a replica, so it can lack the old primary's newest locks
@@ -123,8 +123,7 @@ that server. For a held lock, `status` shows the holder and its --note. If --at-
 lock after its job has ended, `status` also shows how the job ended.
 
 These are the main reasons for a warning about a server:
-  no persistence  it has no append-only file, and neither --max-ttl nor --ttl shows that its
-                  locks are protected
+  no persistence  it has no append-only file, and no --max-ttl or --ttl covers its locks
   failover        it is a replica, was promoted from one, or belongs to a Cluster
   no uptime       it does not report its uptime, so clients count its votes without a restart guard;
                   --unknown-uptime-votes or --trust-restarted-servers silences this warning

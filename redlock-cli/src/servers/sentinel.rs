@@ -110,7 +110,9 @@ pub(super) fn has_foreign_syntax(words: &[&str]) -> bool {
         texts.iter().any(|text| ["sentinel", "master_name", "servicename"].iter().any(|it| text.contains(it)))
     };
     let is_ours = |url: &[&str]| {
-        SCHEMES.iter().any(|scheme| scheme_and_address(url[0]).0.eq_ignore_ascii_case(scheme))
+        // Quotes around the URL have their own message.
+        let (given, _) = scheme_and_address(url[0].trim_start_matches(['"', '\'']));
+        SCHEMES.iter().any(|scheme| given.eq_ignore_ascii_case(scheme))
             && url.iter().any(|word| word.contains(NAME))
     };
     // A comma in a URL splits it into several words.

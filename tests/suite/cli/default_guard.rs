@@ -195,7 +195,7 @@ fn ttl_removes_the_warning_about_a_missing_file_only_where_the_guard_protects_th
 #[test]
 fn status_refuses_a_ttl_above_max_ttl() {
     let status = CommandLine::new(&[Server::start()], "status --ttl 61s --max-ttl 1m").finish();
-    assert!(status.code == 64 && status.err.contains("--ttl exceeds --max-ttl"), "{status:?}");
+    assert!(status.code == 64 && status.err.contains("--ttl must not exceed --max-ttl"), "{status:?}");
 }
 
 #[test]

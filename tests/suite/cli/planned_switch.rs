@@ -126,7 +126,7 @@ fn printed_cleanup_after_an_early_stop_leaves_one_primary_after_restarts() {
 
     let section = paragraphs(PAGE, "A planned switch");
     let cleanup = section.iter().find(|text| text.contains("If you stop early")).unwrap();
-    assert!(cleanup.contains("finish step 2") && cleanup.contains("`CONFIG REWRITE` on both servers"));
+    assert!(cleanup.contains("wait as in step 2") && cleanup.contains("`CONFIG REWRITE` on both servers"));
     assert_eq!(group.follow([2]), Ok(()));
     for server in [&mut group.old, &mut group.new] {
         server.command::<()>(&["CONFIG", "REWRITE"]);

@@ -126,6 +126,7 @@ async fn append_only_file_exempts_a_new_server_elsewhere_only_if_it_is_the_only_
     let long = new_manager(adapter, [stock.url()]).try_lock("x", 10 * TTL).await.unwrap_err().to_string();
     let (first_remedy, _) = long.split_once("TTL sets this wait").unwrap();
     assert_eq!(first_remedy.contains("`--appendonly yes`"), is_empty, "{long}");
+    assert!(long.contains("in docs/restarts.md)"), "the message was cut off: {long}");
 
     let servers = [(); 3].map(|()| Server::start_elsewhere(&["--appendonly", "yes"]));
     assert_waits(&new_manager(adapter, servers.iter().map(Server::url)), "docs/restarts.md").await;

@@ -132,6 +132,8 @@ async fn failed_login_names_the_parameter_and_its_encoding(
         );
     }
     assert_eq!(client.lock(&[sentinel.address()], "&sentinelPassword=se%2Bcret").await, Outcome::Locked);
+    let no_sentinel = format!("{:?}", client.lock(&[primary.address()], "").await);
+    assert!(!no_sentinel.contains("`sentinelPassword`"), "{no_sentinel}");
 }
 
 /// A TLS port closes a plaintext connection without replying.

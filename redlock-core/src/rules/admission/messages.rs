@@ -70,12 +70,15 @@ pub(super) fn must_wait(lifetime: &Lifetime, wait: Wait) -> BackendError {
     } else {
         ""
     };
-    let shorten_ttl = if wait.length > SHORT_WAIT {
+    let shorten_ttl = if wait.length <= SHORT_WAIT {
+        ""
+    } else if lifetime.needs_append_only_file() {
+        // A message with both remedies would be cut off.
+        "the lock's TTL sets this wait; "
+    } else {
         "the lock's TTL sets this wait; `using` and the redlock command extend their locks, so a TTL of 30 s suits \
          work of any length, unless it must outlast a failover; let holders finish, and then switch all clients of \
          this lock together, or two can hold it; "
-    } else {
-        ""
     };
     let for_tests = if lifetime.may_be_new_and_local() {
         "in a test, open the server by its URL, or set `trust_restarted_servers()`; "
