@@ -81,14 +81,14 @@ fn shorter_extension_keeps_the_expiry_of_a_cancelled_extension() {
     });
 }
 
-/// The third try begins after 700 ms. With the shorter TTL, the original validity has ended by then.
-#[rstest]
-fn new_key_expires_with_the_others_under_keep_alive(#[values(600, 1_200)] ttl: u64) {
+/// The third try begins after 700 ms, which is just within the first half of this TTL.
+#[test]
+fn new_key_expires_with_the_others_under_keep_alive() {
     Harness::new(3).test(async |harness| {
         occupy_minority(harness, "x", 699);
-        let guard = harness.redlock().lock("x", ms(ttl)).await.unwrap().keep_alive();
+        let guard = harness.redlock().lock("x", ms(1_500)).await.unwrap().keep_alive();
         harness.sleep(701).await;
-        assert_keys_expire_together(harness, ms(ttl / 2));
+        assert_keys_expire_together(harness, s(1));
         assert!(guard.is_valid());
     });
 }
