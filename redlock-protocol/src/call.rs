@@ -163,7 +163,7 @@ impl<C: ClientConnection> Call<'_, C> {
     }
 
     /// Checks that a reply fits its command, and remembers which scripts the server has run.
-    fn check_reply<T>(
+    pub(crate) fn check_reply<T>(
         &self,
         command: &Command<'_>,
         (number, reply): Numbered,

@@ -91,6 +91,13 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Opens a further connection to the same server, if the node's [`Connect`] would have to look that
+    /// server up first, and could delay a reconnection in the meantime.
+    #[doc(hidden)] // Only redis-rs needs it, because its connections share one Sentinel client.
+    fn reopen(&self) -> Option<BoxFuture<Result<Self, BackendError>>> {
+        None
+    }
+
     /// Tells a connection that was passed to [`Node::over`](crate::Node::over) that its replies may no longer
     /// match their requests.
     ///

@@ -1,8 +1,8 @@
 //! Chooses between Lua scripts and native commands.
 //!
-//! An exclusive lock on one key can also be acquired with `SET`, and released with `DELIFEQ` or `DELEX`.
-//! These commands cost the server less than a script, so a [`Dialect`] uses each of them if the connection's
-//! probe has found it. Only a connection that the node opened to a single server has such a probe. Extensions
+//! An exclusive lock on one key can also be acquired with `SET`, which costs the server less than a script. A
+//! [`Dialect`] uses `SET` if the connection's probe has found it. Only a connection that the node opened to a
+//! single server has such a probe. `native_release.rs` does the same for releases. Extensions
 //! use a script, because `SET IFEQ` shortens a longer expiry, and fails on a full server.
 //!
 //! A dialect also falls back to native commands if the server denies scripts. It does so only after it has
@@ -20,7 +20,7 @@ use crate::{
     command::{Command, Removal},
     denial::{all_commands_denied, is_denied, retryable_denial},
     futures::box_cold,
-    known_server::{KnownServer, now},
+    known_server::KnownServer,
     reply::Reply,
 };
 
@@ -42,32 +42,8 @@ use crate::{
 pub struct Dialect {
     /// Whether native commands are disabled.
     only_scripts: bool,
-    state: Mutex<State>,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct State {
     /// The native command that releases a lock, if the server denies scripts.
-    fallback: Option<Removal>,
-    offered_removal: Trial,
-}
-
-/// What is known about the release command that a probe has found. A proxy can forward the probe's script,
-/// and still refuse the command or close the connection. A node therefore tries the command once, with a
-/// value that removes no key, before any release depends on it.
-#[derive(Clone, Copy, Debug, PartialEq)]
-enum Trial {
-    /// The trial is due once the script has removed this many more keys.
-    DueAfter(u8),
-    Passed,
-    /// The trial is running, has failed or was cancelled, or the server has later denied the command.
-    NotPassed,
-}
-
-impl Default for Trial {
-    fn default() -> Self {
-        Self::DueAfter(SCRIPTED_RELEASES)
-    }
+    fallback: Mutex<Option<Removal>>,
 }
 
 impl Dialect {
@@ -125,54 +101,36 @@ impl Dialect {
         };
         // Switch to native commands only if the user may also release a lock without a script.
         let removal = if is_native { None } else { box_cold(find_removal(request.resources, &send)).await? };
-        self.state().fallback = removal;
+        *self.fallback() = removal;
         Err(if removal.is_some() { retryable_denial(&denial) } else { all_commands_denied(&denial) })
     }
 
-    /// Sends a release request to `server`. If the server denies the command, tries the alternatives (the
+    /// Sends a release request. If the server denies the command, tries the alternatives (the
     /// script, `DELIFEQ` and `DELEX`), and remembers the first command that is accepted.
     pub async fn send_release<'a, F>(
         &self,
         request: &Release<'a>,
-        server: &KnownServer,
         send: impl Fn(Command<'a>) -> F + Send + Sync,
     ) -> Result<Answer<ReleaseReply>, BackendError>
     where
         F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
     {
         let may_be_native = self.may_be_native(request.resources, request.shared);
-        let State { fallback, offered_removal: trial } = *self.state();
-        let offered = server.removal().filter(|_| may_be_native);
-        let proven = offered.filter(|_| trial == Trial::Passed);
-        let first = proven.or(fallback.filter(|_| may_be_native));
-        let untried = offered.filter(|_| matches!(trial, Trial::DueAfter(_))).map(|removal| (removal, now()));
+        let first = self.fallback().filter(|_| may_be_native);
         let release_by =
             async |removal| send(Command::release_by(request, removal)).await?.try_map(|it| it.released());
         let is_denied =
             |removal: Option<Removal>, error: &_| is_denied(removal.map_or("EVAL", Removal::name), error);
         let denial = match release_by(first).await {
             Err(error) if may_be_native && is_denied(first, &error) => error,
-            Ok(answer) if answer.reply == ReleaseReply::Removed => {
-                // The trial takes a second round trip, so postpone it if the first one was slow.
-                if let Some((removal, start)) = untried
-                    && self.count_removal(start.elapsed() < request.timeout / 4)
-                    && box_cold(try_removal(request.resources, removal, &send)).await.is_ok()
-                {
-                    self.state().offered_removal = Trial::Passed;
-                }
-                return Ok(answer);
-            }
             released => return released,
         };
-        if proven.is_some() {
-            self.state().offered_removal = Trial::NotPassed;
-        }
         for removal in
             [None, Some(Removal::Delifeq), Some(Removal::Delex)].into_iter().filter(|it| *it != first)
         {
             match box_cold(release_by(removal)).await {
                 Err(error) if is_denied(removal, &error) => {}
-                released => return released.inspect(|_| self.state().fallback = removal),
+                released => return released.inspect(|_| *self.fallback() = removal),
             }
         }
         Err(all_commands_denied(&denial))
@@ -180,27 +138,17 @@ impl Dialect {
 
     /// Returns `false` once the dialect has fallen back to native commands because scripts are denied.
     pub(crate) fn uses_scripts(&self) -> bool {
-        self.state().fallback.is_none()
+        self.fallback().is_none()
     }
 
     /// Returns `true` if native commands could handle this lock. They support only an exclusive lock on a
     /// single key.
-    fn may_be_native(&self, resources: &Resources, shared: bool) -> bool {
+    pub(crate) fn may_be_native(&self, resources: &Resources, shared: bool) -> bool {
         !self.only_scripts && !shared && resources.iter().len() == 1
     }
 
-    /// Counts a removed key, and returns whether the caller must run the trial now.
-    /// Returns `true` at most once.
-    fn count_removal(&self, has_time: bool) -> bool {
-        let trial = &mut self.state().offered_removal;
-        let Trial::DueAfter(keys) = *trial else { return false };
-        let is_due = keys <= 1 && has_time;
-        *trial = if is_due { Trial::NotPassed } else { Trial::DueAfter(keys.saturating_sub(1)) };
-        is_due
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn fallback(&self) -> MutexGuard<'_, Option<Removal>> {
+        self.fallback.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -214,8 +162,8 @@ where
     F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
 {
     for removal in [Removal::Delifeq, Removal::Delex] {
-        match try_removal(keys, removal, &send).await {
-            Ok(()) => return Ok(Some(removal)),
+        match send(Command::probe_removal(keys, removal)).await.and_then(|it| it.reply.released()) {
+            Ok(_) => return Ok(Some(removal)),
             Err(error) if is_denied(removal.name(), &error) => {}
             Err(error) => return Err(error),
         }
@@ -223,26 +171,8 @@ where
     Ok(None)
 }
 
-/// Checks that the server accepts `removal`. The command compares the key with a lock token that no client
-/// holds, so it removes no key.
-async fn try_removal<'a, F>(
-    keys: &'a Resources,
-    removal: Removal,
-    send: impl Fn(Command<'a>) -> F + Send + Sync,
-) -> Result<(), BackendError>
-where
-    F: Future<Output = Result<Answer<Reply>, BackendError>> + Send,
-{
-    send(Command::probe_removal(keys, removal)).await?.reply.released().map(drop)
-}
-
 /// An upper bound on the length of a lock's value, in bytes. A key with a longer value is not a lock.
 const MAX_LOCK_VALUE_LEN: usize = 1_000;
-/// How many keys the script removes before a node tries the native release. A process that holds only one
-/// lock, such as `redlock run`, would gain nothing from that command, and behind a proxy it would pay for
-/// a failed trial every time. The count is above 1 because such a process also removes keys when it rolls
-/// back failed attempts.
-const SCRIPTED_RELEASES: u8 = 4;
 
 #[cfg(test)]
 mod tests;

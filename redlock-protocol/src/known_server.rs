@@ -27,6 +27,7 @@ use crate::{
     command::Removal,
     denial::{is_denied, retryable_denial, sentinel_error},
     info::Report,
+    trial::{Next, Trial},
 };
 
 /// What is known about the server behind one connection.
@@ -50,6 +51,8 @@ struct Known {
     /// The hashes of the scripts that have run on this connection, and that should therefore be in the
     /// server's script cache.
     scripts: Vec<&'static str>,
+    /// Whether this connection may release locks natively.
+    trial: Trial,
     access: Access,
     /// The connection's number, once it is open.
     number: Option<u64>,
@@ -122,9 +125,15 @@ impl KnownServer {
         self.known().report.as_ref().is_some_and(predicate)
     }
 
-    /// Returns the native release command that the server's probe has found.
-    pub(crate) fn removal(&self) -> Option<Removal> {
-        self.known().report.as_ref()?.removal
+    /// Counts a release, and returns the server's native command unless the release only sends the script.
+    pub(crate) fn next_release(&self) -> Option<(Removal, Next)> {
+        let known = &mut *self.known();
+        Some((known.report.as_ref()?.removal?, known.trial.next()?))
+    }
+
+    /// Ends the native releases on this connection.
+    pub(crate) fn keep_release_script(&self) {
+        self.known().trial = Trial::Denied;
     }
 
     /// Returns `true` if the script can be sent as `EVALSHA`: the server has already run it, and the Redis

@@ -13,6 +13,7 @@ pub mod fuzzing;
 mod info;
 mod known_server;
 mod link;
+mod native_release;
 mod node;
 pub mod node_url;
 mod probe;
@@ -24,6 +25,7 @@ pub mod sentinel;
 mod side_key;
 mod stamps;
 mod tracking;
+mod trial;
 mod watched_keys;
 mod watcher;
 

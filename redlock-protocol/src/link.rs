@@ -54,7 +54,7 @@ mod connecting;
 pub(crate) struct Link<C: ClientConnection> {
     /// The function that opens a new connection. It is `None` for a caller-managed connection, which the link
     /// never replaces.
-    connect: Option<Connect<C>>,
+    pub(crate) connect: Option<Connect<C>>,
     /// The runtime on which a caller-managed client may be connecting. All links of a node share this value.
     connecting_on: Option<Arc<ConnectingOn>>,
     pub(crate) leads_to: LeadsTo,

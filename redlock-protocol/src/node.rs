@@ -182,11 +182,15 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         if self.dialect.uses_scripts() {
             call.ensure_open(request.resources)?;
         }
-        match self
-            .dialect
-            .send_release(&request, &call.link.destination(), |command| call.send(command))
-            .await
+        // A native release has neither a timer nor the facts that a resent release needs.
+        if self.dialect.may_be_native(request.resources, request.shared)
+            && request.caller_enforces_timeout
+            && !request.is_resent
+            && let Some(released) = call.release_natively(&request).await
         {
+            return released.map(Answer::from);
+        }
+        match self.dialect.send_release(&request, |command| call.send(command)).await {
             Err(error) if is_wrong_type(&error) => Ok(ReleaseReply::NotHeld.into()),
             released => released,
         }

@@ -13,6 +13,7 @@ use redlock_protocol::refuses_certificate;
 
 use crate::{
     error::{explains_closed_connection, is_server_unusable, mark_as_setup_error},
+    lookup::ThreadResolver,
     socket::with_lock_options,
 };
 
@@ -153,6 +154,20 @@ async fn send_all(connection: &MultiplexedConnection, commands: &[Cmd]) -> Redis
     let replies: RedisResult<Vec<Value>> = join_all(replies).await.into_iter().collect();
     replies.map(drop)
 }
+
+/// Returns the redis-rs settings for a connection to a single server.
+pub(crate) fn config() -> AsyncConnectionConfig {
+    // Disable redis-rs's timeouts, because the node limits the time for connecting and for each request.
+    AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+        .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE)
+        .set_dns_resolver(ThreadResolver)
+}
+
+/// The number of commands that redis-rs can queue for a connection. The queue is large because a full queue
+/// loses the order: a later command can overtake a command that is waiting for space.
+const PIPELINE_BUFFER_SIZE: usize = 1 << 16;
 
 #[cfg(test)]
 mod tests {

@@ -120,7 +120,7 @@ mod servers {
     mod locking;
     mod lua;
     mod names;
-    mod native_release;
+    pub(crate) mod native_release;
     mod notes;
     pub(crate) mod ordering;
     mod paused_holder;

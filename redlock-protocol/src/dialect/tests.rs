@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use redlock_core::{
-    BackendErrorKind::{self, Indeterminate, Rejected, Transient},
+    BackendErrorKind::{self, Rejected, Transient},
     Token,
 };
 
 use super::*;
-use crate::{Argument, classify, info::Report};
+use crate::{Argument, classify};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -19,17 +19,12 @@ struct FakeServer {
     allowed: BTreeSet<&'static str>,
     key: Option<String>,
     log: Vec<&'static str>,
-    /// The error with which every `DELEX` fails, as it does behind a proxy that lacks the command.
-    delex_failure: Option<BackendError>,
 }
 
 impl FakeServer {
     fn run(&mut self, command: Command<'_>) -> Result<Reply, BackendError> {
         let name = command.name();
         self.log.push(name);
-        if let Some(error) = self.delex_failure.clone().filter(|_| name == "DELEX") {
-            return Err(error);
-        }
         if !self.allowed.contains(name) {
             return Err(classify(&format!("NOPERM User x may not run the '{name}' command")).into());
         }
@@ -67,38 +62,6 @@ impl FakeNode {
         node
     }
 
-    /// Returns a node whose probe has found `SET` and `DELEX`.
-    fn probed() -> Self {
-        let node = Self::allowing(&["EVAL", "SET", "DELEX"]);
-        node.probe();
-        node
-    }
-
-    /// Returns a node that tries `DELEX` after it has removed one more key.
-    async fn before_trial() -> Self {
-        let node = Self::probed();
-        for _ in 1..SCRIPTED_RELEASES {
-            assert_eq!(node.lock_and_release().await, ["EVAL"]);
-        }
-        node
-    }
-
-    fn probe(&self) {
-        self.known.record(now(), Report::parse(b"set:1\ndelex:1", now(), now()));
-    }
-
-    fn fail_delex(&self, error: Option<BackendError>) {
-        self.server.lock().unwrap().delex_failure = error;
-    }
-
-    /// Acquires the lock, checks that a release removes its key, and returns the commands of that release.
-    async fn lock_and_release(&self) -> Vec<&'static str> {
-        assert_eq!(self.acquire('1').await, (Ok(true), vec!["SET"]));
-        let (is_removed, commands) = self.release('1').await;
-        assert_eq!(is_removed, Ok(true), "{commands:?}");
-        commands
-    }
-
     fn allow(&self, allowed: &[&'static str]) {
         self.server.lock().unwrap().allowed = allowed.iter().copied().collect();
     }
@@ -116,18 +79,9 @@ impl FakeNode {
     /// Tries to release the lock with a lock token made of `digit`. Returns whether the key was removed,
     /// and the names of the commands that were sent.
     async fn release(&self, digit: char) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
-        self.release_within(digit, Duration::from_hours(1)).await
-    }
-
-    async fn release_within(
-        &self,
-        digit: char,
-        timeout: Duration,
-    ) -> (Result<bool, BackendErrorKind>, Vec<&'static str>) {
         let (resources, token) = ("a".into(), token(digit));
-        let request = Release::new(&resources, &token, timeout);
-        let released =
-            self.dialect.send_release(&request, &self.known, async |command| self.send(command)).await;
+        let request = Release::new(&resources, &token, SECOND);
+        let released = self.dialect.send_release(&request, async |command| self.send(command)).await;
         self.with_log(released.map(|answer| answer.reply == ReleaseReply::Removed))
     }
 
@@ -146,59 +100,6 @@ impl FakeNode {
 
 fn token(digit: char) -> Token {
     digit.to_string().repeat(40).parse().unwrap()
-}
-
-fn closed() -> BackendError {
-    BackendError::new(Indeterminate, "closed").disconnected()
-}
-
-#[tokio::test]
-async fn every_release_has_an_exact_result_behind_a_proxy_that_closes_on_the_native_command() {
-    let node = FakeNode::probed();
-    node.fail_delex(Some(closed()));
-    let mut sent = Vec::new();
-    for _ in 0..2 * SCRIPTED_RELEASES {
-        assert_eq!(node.release('2').await.0, Ok(false), "the release must report the lost lock");
-        sent.extend(node.lock_and_release().await);
-    }
-    assert!(sent.contains(&"DELEX"), "{sent:?}");
-}
-
-#[tokio::test]
-async fn script_stays_for_good_if_the_trial_fails() {
-    let refusals = ["ERR unknown command 'DELEX'", "ERR unsupported command"].map(|it| classify(it).into());
-    for error in refusals.into_iter().chain([closed()]) {
-        let node = FakeNode::before_trial().await;
-        node.fail_delex(Some(error));
-        assert_eq!(node.lock_and_release().await, ["EVAL", "DELEX"]);
-        node.fail_delex(None);
-        node.probe();
-        assert_eq!(node.lock_and_release().await, ["EVAL"]);
-    }
-}
-
-#[tokio::test]
-async fn trial_waits_for_a_release_that_has_removed_its_key_and_has_time_left() {
-    let node = FakeNode::before_trial().await;
-    assert_eq!(node.release('2').await, (Ok(false), vec!["EVAL"]));
-    assert_eq!(node.acquire('1').await, (Ok(true), vec!["SET"]));
-    assert_eq!(node.release_within('1', Duration::ZERO).await, (Ok(true), vec!["EVAL"]));
-    assert_eq!(node.lock_and_release().await, ["EVAL", "DELEX"]);
-}
-
-#[tokio::test]
-async fn native_release_stays_after_its_trial_until_it_is_denied() {
-    let node = FakeNode::before_trial().await;
-    assert_eq!(node.lock_and_release().await, ["EVAL", "DELEX"]);
-    for (error, kind) in [(classify("LOADING").into(), Transient), (closed(), Indeterminate)] {
-        node.fail_delex(Some(error));
-        assert_eq!(node.release('2').await, (Err(kind), vec!["DELEX"]));
-        node.fail_delex(None);
-        assert_eq!(node.lock_and_release().await, ["DELEX"]);
-    }
-    node.allow(&["EVAL", "SET"]);
-    assert_eq!(node.lock_and_release().await, ["DELEX", "EVAL"]);
-    assert_eq!(node.lock_and_release().await, ["EVAL"]);
 }
 
 #[tokio::test]

@@ -150,7 +150,7 @@ impl Request {
             outcome.map(|answer| answer.reply == AcquireReply::Granted)
         } else {
             let release = Release::new(&resources, &server.token, TTL);
-            let outcome = dialect.send_release(&release, &unprobed, send).await;
+            let outcome = dialect.send_release(&release, send).await;
             outcome.map(|answer| answer.reply == ReleaseReply::Removed)
         };
         let sent = server.sent.lock().expect("the mutex is not poisoned");

@@ -7,21 +7,23 @@ use std::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use redlock_core::{Error, Redlock, TokioRuntime, UnlockOutcome};
+use redlock_redis_rs::RedisBackend;
 use redlock_tests::harness::{
     adapter::Adapter::{self, Fred, RedisRs},
     fake::{Fake, Reply},
     proxy::{AfterDrop, Proxy},
+    sentinel::{MASTER, SentinelGroup},
     server::{Server, eventually},
 };
 use rstest::rstest;
 
 const TTL: Duration = Duration::from_mins(1);
-/// How many of a node's first releases use the script.
-const SCRIPTED: usize = 4;
+/// How many releases a connection needs to start its trial.
+const SCRIPTED: usize = 101;
 const SOON: Duration = Duration::from_secs(20);
 
 fn manager(adapter: Adapter, url: String) -> Redlock {
@@ -31,6 +33,20 @@ fn manager(adapter: Adapter, url: String) -> Redlock {
 async fn lock_and_unlock(redlock: &Redlock, times: usize) {
     for _ in 0..times {
         assert_eq!(redlock.lock("a", TTL).await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
+    }
+}
+
+/// Releases locks until the manager uses the native command, if `server` has one and the user may call it.
+pub(crate) async fn pass_trial(redlock: &Redlock, server: &Server) {
+    if server.native_release_command().is_none() {
+        return lock_and_unlock(redlock, 2).await;
+    }
+    // The first native call is the trial.
+    let (before, start) = (native_calls(server), Instant::now());
+    lock_and_unlock(redlock, SCRIPTED).await;
+    while native_calls(server) < before + 2 {
+        assert!(start.elapsed() < SOON, "no release was native");
+        lock_and_unlock(redlock, 1).await;
     }
 }
 
@@ -44,7 +60,7 @@ async fn release_removes_only_the_locks_own_key(#[values(RedisRs, Fred)] adapter
     let server = Server::start_durable();
     let has_native = server.native_release_command().is_some();
     let redlock = manager(adapter, server.url());
-    lock_and_unlock(&redlock, SCRIPTED).await;
+    pass_trial(&redlock, &server).await;
     let before = native_calls(&server);
     for replacement in [&["SET", "a", "other"][..], &["DEL", "a"], &["RPUSH", "a", "item"]] {
         let lock = redlock.lock("a", TTL).await.unwrap();
@@ -76,12 +92,9 @@ async fn other_kinds_of_lock_and_a_callers_connection_keep_the_script(
     let callers =
         Redlock::builder(TokioRuntime::current()).node(adapter.over_callers_connection(&server.url()).await);
     let callers = callers.node_timeout(SOON).trust_restarted_servers().build().unwrap();
-    lock_and_unlock(&redlock, SCRIPTED).await;
-    let has_run_trial = native_calls(&server) > 0;
-    // `native_release_command` sends a native command too, so count the calls again after it.
-    assert_eq!(has_run_trial, server.native_release_command().is_some());
+    pass_trial(&redlock, &server).await;
     let before = native_calls(&server);
-    lock_and_unlock(&callers, SCRIPTED).await;
+    lock_and_unlock(&callers, 2 * SCRIPTED).await;
     for request in [redlock.lock(["a", "b"], TTL), redlock.lock("a", TTL).shared(), callers.lock("a", TTL)] {
         assert_eq!(request.await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
     }
@@ -92,12 +105,14 @@ async fn other_kinds_of_lock_and_a_callers_connection_keep_the_script(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn release_whose_reply_is_lost_is_unconfirmed(
     #[values(RedisRs, Fred)] adapter: Adapter,
-    #[values(0, SCRIPTED, SCRIPTED + 1)] earlier_locks: usize,
+    #[values(false, true)] is_native: bool,
 ) {
     let server = Server::start();
     let proxy = Proxy::to(&server);
     let redlock = manager(adapter, proxy.url());
-    lock_and_unlock(&redlock, earlier_locks).await;
+    if is_native {
+        pass_trial(&redlock, &server).await;
+    }
     let lock = redlock.lock("a", TTL).await.unwrap();
     proxy.drop_replies(lock.token().as_str(), 1, AfterDrop::Cut);
     assert_matches!(lock.unlock().await, Ok(UnlockOutcome::Unconfirmed { .. }));
@@ -109,7 +124,7 @@ async fn release_whose_reply_is_lost_is_unconfirmed(
 async fn release_wakes_a_waiting_process(#[values(RedisRs, Fred)] adapter: Adapter) {
     let server = Server::start();
     let holder = manager(adapter, server.url());
-    lock_and_unlock(&holder, SCRIPTED).await;
+    pass_trial(&holder, &server).await;
     let lock = holder.lock("a", 10 * TTL).await.unwrap();
     let waiting =
         tokio::spawn(manager(adapter, server.url()).lock("a", TTL).retry_delay(10 * TTL).into_future());
@@ -137,9 +152,54 @@ async fn every_unlock_succeeds_behind_a_proxy_that_lacks_the_native_command(
         _ => Reply::usual(command),
     });
     let redlock = manager(adapter, proxy.url());
-    for released in 1..=2 * SCRIPTED {
-        lock_and_unlock(&redlock, 1).await;
-        // A short-lived process does not lose its connection, and any other process loses it only once.
-        assert_eq!(refused.load(Relaxed), usize::from(released >= SCRIPTED));
+    lock_and_unlock(&redlock, SCRIPTED - 1).await;
+    assert_eq!(proxy.connections(), 1);
+    lock_and_unlock(&redlock, SCRIPTED).await;
+    assert!(eventually(SOON, || refused.load(Relaxed) == 1).await);
+    lock_and_unlock(&redlock, 2 * SCRIPTED).await;
+    assert_eq!((refused.load(Relaxed), proxy.connections()), (1, 2));
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stolen_lock_is_lost_although_the_server_refuses_writes(#[values(RedisRs, Fred)] adapter: Adapter) {
+    let server = Server::start();
+    let redlock = manager(adapter, server.url());
+    pass_trial(&redlock, &server).await;
+    let lock = redlock.lock("a", TTL).await.unwrap();
+    server.command::<()>(&["SET", "a", "thief"]);
+    server.command::<()>(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+    assert_matches!(lock.unlock().await, Err(Error::Lost(_)));
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn permissions_for_the_native_command_change_no_result(#[values(RedisRs, Fred)] adapter: Adapter) {
+    let server = Server::start();
+    let user = ["ACL", "SETUSER", "locker", "on", ">secret", "~*", "+@all"];
+    let native = server.native_release_command();
+    let denial = native.map(|name| format!("-{name}"));
+    server.command::<()>(&user.into_iter().chain(denial.as_deref()).collect::<Vec<_>>());
+    let url = format!("redis://locker:secret@{}", server.address());
+    lock_and_unlock(&manager(adapter, url.clone()), 2 * SCRIPTED).await;
+    assert_eq!(server.command::<Vec<redis::Value>>(&["ACL", "LOG"]), []);
+
+    if let Some(name) = native {
+        server.command::<()>(&["ACL", "SETUSER", "locker", &format!("(+{name} ~a*)")]);
     }
+    let redlock = manager(adapter, url);
+    pass_trial(&redlock, &server).await;
+    assert_eq!(redlock.lock("b", TTL).await.unwrap().unlock().await.unwrap(), UnlockOutcome::Released);
+    assert_eq!(server.get("b"), None);
+}
+
+/// A lookup would occupy the Sentinel client, which a reconnection needs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn trial_over_redis_rs_needs_no_sentinel() {
+    let group = SentinelGroup::start_stable();
+    let node = RedisBackend::open_sentinel([group.sentinel.url()], MASTER, <_>::default()).unwrap();
+    let redlock = Redlock::builder(TokioRuntime::current()).node(node).node_timeout(SOON).build().unwrap();
+    lock_and_unlock(&redlock, 1).await;
+    group.sentinel.pause();
+    pass_trial(&redlock, &group.servers[0]).await;
 }

@@ -7,6 +7,8 @@ use std::{future::IntoFuture, time::Duration};
 use redlock_core::{Lock, LockRequest, Note, Redlock, UnlockOutcome};
 use redlock_tests::harness::server::{Server, manager};
 
+use crate::servers::native_release::pass_trial;
+
 const TTL: Duration = Duration::from_mins(1);
 const PAGE: &str = include_str!("../../../redlock-redis-rs/src/connections.md");
 
@@ -26,6 +28,8 @@ async fn commands_sent_to_a_server_match_the_documentation() {
     let [acquire, script] = servers[0].lock_commands();
     let removal = servers[0].native_release_command().unwrap_or(script);
     let [ours, theirs] = [(); 2].map(|()| manager(&servers).build().unwrap());
+    pass_trial(&ours, &servers[0]).await;
+    pass_trial(&theirs, &servers[0]).await;
     let mut marker_connection = servers[0].connection().unwrap();
     let mut monitor = servers[0].monitor();
     // Returns the commands that the server has received since the previous call. The `ECHO` marks the end of
