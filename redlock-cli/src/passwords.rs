@@ -69,9 +69,10 @@ fn secrets_in(word: &str) -> Vec<Secret> {
     for (start, _) in word.match_indices(['?', '&', ';', ',']) {
         let Some((key, rest)) = word[start..].split_once('=') else { continue };
         // Lock names and notes have commas too, so only the clearest name counts after a comma.
-        let is_password = key
-            .strip_prefix(',')
-            .map_or_else(|| is_password_parameter(&key[1..]), |name| name.eq_ignore_ascii_case("password"));
+        let is_password = key.strip_prefix(',').map_or_else(
+            || is_password_parameter(&key[1..]),
+            |name| name.to_lowercase().ends_with("password"),
+        );
         if is_password {
             let values = spellings(rest.split('&').next().unwrap_or_default());
             secrets.extend(values.map(|value| Secret { label: format!("{key}="), value, min_len: 1 }));

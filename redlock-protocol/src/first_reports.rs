@@ -1,8 +1,8 @@
 //! Remembers what each server behind a Cluster or a caller-managed connection reported first.
 //!
-//! The restart guard judges every reply of such a node anew, but some facts about a server's start do not
-//! last. A rewrite of the append-only file hides what the server loaded, and a replica can attach at any
-//! time. The first report therefore stands for the whole server process, as it does over a URL.
+//! The restart guard judges every reply of such a node anew, but `INFO` stops showing how a server started. A
+//! rewrite of the append-only file hides what the server loaded, and a replica can attach at any time. The
+//! first report therefore stands for the whole server process, as it does over a URL.
 
 use std::{
     collections::HashMap,
@@ -59,7 +59,7 @@ impl FirstReports {
             let has_had_file = info.is_persistent == Some(true) && !info.may_have_late_file;
             let ServerInfo { started_from, may_fail_over, .. } = *info;
             let first = Start { started_from, may_fail_over, has_had_file, uptime, reported: now };
-            // The start of an older process no longer matters.
+            // No server waits for longer, so drop older entries.
             processes.retain(|_, start| now < start.reported + LONGEST_WAIT);
             processes.insert(id, first);
             first

@@ -1,6 +1,6 @@
 //! Decides where a held lock's keys may be written again.
 //!
-//! A key on a further node lets the holder form a new quorum, so a write at the wrong time can hide a second
+//! A key on one more node gives the holder a new quorum, so a write at the wrong time can hide a second
 //! holder. The request that restores keys therefore needs a [`Restorable`], which only this module creates:
 //! for the refusals of an extension or a takeover, for an extension's stragglers, and for spreading.
 
@@ -135,5 +135,5 @@ impl Confirmation {
     }
 }
 
-/// The least validity that must be left for a write. It covers two default timeouts of a short TTL.
+/// The least validity that must be left for a write. It covers both clients' default timeouts of 250 ms.
 const MIN_MARGIN: Duration = Duration::from_millis(500);
