@@ -91,12 +91,16 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Opens a further connection to the same server, if the node's [`Connect`] would have to look that
-    /// server up first, and could delay a reconnection in the meantime.
+    /// Connects to the same server without a Sentinel lookup, which could delay a reconnection. If this
+    /// method returns `None`, the node uses its [`Connect`].
     #[doc(hidden)] // Only redis-rs needs it, because its connections share one Sentinel client.
     fn reopen(&self) -> Option<BoxFuture<Result<Self, BackendError>>> {
         None
     }
+
+    /// Closes the connection, even if a cancelled command still waits for its reply.
+    #[doc(hidden)] // Only fred needs it, because its cancelled commands keep their connection open.
+    fn abort(&self) {}
 
     /// Tells a connection that was passed to [`Node::over`](crate::Node::over) that its replies may no longer
     /// match their requests.

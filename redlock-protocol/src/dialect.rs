@@ -2,7 +2,7 @@
 //!
 //! An exclusive lock on one key can also be acquired with `SET`, which costs the server less than a script. A
 //! [`Dialect`] uses `SET` if the connection's probe has found it. Only a connection that the node opened to a
-//! single server has such a probe. `native_release.rs` does the same for releases. Extensions
+//! single server has such a probe. `native_release.rs` chooses the command for releases. Extensions
 //! use a script, because `SET IFEQ` shortens a longer expiry, and fails on a full server.
 //!
 //! A dialect also falls back to native commands if the server denies scripts. It does so only after it has

@@ -125,7 +125,7 @@ impl KnownServer {
         self.known().report.as_ref().is_some_and(predicate)
     }
 
-    /// Counts a release, and returns the server's native command unless the release only sends the script.
+    /// Counts a release. Returns the server's native command if it is to be tried or used.
     pub(crate) fn next_release(&self) -> Option<(Removal, Next)> {
         let known = &mut *self.known();
         Some((known.report.as_ref()?.removal?, known.trial.next()?))

@@ -1,11 +1,14 @@
 //! Releases an exclusive lock on one key with `DELIFEQ` or `DELEX`, which cost the server less than a script.
 //!
 //! No call may be able to tell that its release was native. A proxy can forward the probe that finds the
-//! command, and still close the connection on that command. A *trial* therefore sends the command first, in
-//! the background and over a separate connection, with a value that removes no key. Its result applies to one
-//! connection for lock requests, because the next connection may lead elsewhere.
+//! command, yet disconnect when it receives the command itself. A *trial* therefore sends the command first,
+//! in the background and over a separate connection, with a value that removes no key. Its result applies to
+//! one connection for lock requests, because the next connection may lead elsewhere.
+//!
+//! The trial can mislead if the address has moved from such a proxy to a server while that connection stays
+//! open. The proxy then closes the connection once, and the releases in flight are unconfirmed.
 
-use std::{pin::pin, time::Duration};
+use std::{mem::DropGuard, pin::pin, time::Duration};
 
 use futures_channel::oneshot::Sender;
 use futures_util::future::{Either, select};
@@ -41,7 +44,8 @@ impl<C: ClientConnection> Call<'_, C> {
         let command = Command::release_by(request, Some(removal));
         let in_flight = self.link.in_flight(&command, &self.deadline);
         let reply = connection.send(C::pack(&command), self.deadline.timeout).await;
-        // After any other error, the key may be gone, so the script would report a false loss.
+        // Only a refusal is safe to retry. After any other error, the key may be gone, and the script would
+        // report a false loss.
         let is_refused =
             matches!(&reply, Ok(Value::Error(line)) if classify(line).connection == Connection::Keep);
         match in_flight.receive(number, reply) {
@@ -57,15 +61,18 @@ impl<C: ClientConnection> Call<'_, C> {
         }
     }
 
-    /// Spawns the trial, which bypasses the link. The task ends early if `passed` is cancelled.
+    /// Spawns the trial, which bypasses the link. Dropping the receiver of `passed` ends the trial.
     #[cold]
-    fn start_trial(&self, beside: &C, command: Command<'_>, mut passed: Sender<()>) {
-        let connecting = beside.reopen().or_else(|| self.link.connect.as_ref().map(|connect| connect()));
+    fn start_trial(&self, connection: &C, command: Command<'_>, mut passed: Sender<()>) {
+        let connecting = connection.reopen().or_else(|| self.link.connect.as_ref().map(|connect| connect()));
         let (Some(connecting), Some(runtime), packed) = (connecting, C::runtime(), C::pack(&command)) else {
             return;
         };
         runtime.clone().spawn(Box::pin(async move {
-            let trial = async { connecting.await?.send(packed, TRIAL_TIMEOUT).await };
+            let trial = async {
+                let mut connection = DropGuard::new(connecting.await?, |connection| connection.abort());
+                connection.send(packed, TRIAL_TIMEOUT).await
+            };
             let trial = pin!(within(&*runtime, TRIAL_TIMEOUT, trial));
             if let Either::Right((Some(Ok(Value::Number(0))), _)) = select(passed.cancellation(), trial).await
             {

@@ -14,7 +14,7 @@ pub(crate) enum Trial {
     Denied,
 }
 
-/// What a release does instead of, or before, sending the script.
+/// Whether a release starts the trial or is sent natively.
 pub(crate) enum Next {
     /// The release starts the trial, which reports its success through this sender.
     Trial(Sender<()>),

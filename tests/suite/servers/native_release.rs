@@ -203,3 +203,28 @@ async fn trial_over_redis_rs_needs_no_sentinel() {
     group.sentinel.pause();
     pass_trial(&redlock, &group.servers[0]).await;
 }
+
+/// The fake proxy never answers the trial, which would time out only after 10 s.
+#[rstest]
+#[tokio::test]
+async fn dropped_manager_leaves_no_task_of_its_trial(#[values(RedisRs, Fred)] adapter: Adapter) {
+    let trials = Arc::new(AtomicUsize::new(0));
+    let counter = trials.clone();
+    let proxy = Fake::start(move |command| match &*command.words[0] {
+        "DELEX" => {
+            counter.fetch_add(1, Relaxed);
+            Reply::Nothing
+        }
+        "EVAL" if !command.is_lock_request() => Reply::say("$7\r\ndelex:1"),
+        _ => Reply::usual(command),
+    });
+    let redlock = manager(adapter, proxy.url());
+    lock_and_unlock(&redlock, SCRIPTED).await;
+    assert!(eventually(SOON, || trials.load(Relaxed) == 1).await);
+    drop(redlock);
+    // The tasks share this thread, so each yield lets them take a step, and no timeout can end them first.
+    for _ in 0..100 {
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(tokio::runtime::Handle::current().metrics().num_alive_tasks(), 0);
+}
