@@ -148,30 +148,38 @@ fn commands_under_the_same_lock_exclude_each_other() {
 
 #[test]
 fn run_exits_with_75_by_default_if_another_client_keeps_holding_the_lock() {
-    let servers = Server::start_some(3);
-    for server in &servers {
-        server.command::<()>(&["SET", "x", OTHER_TOKEN, "EX", "600"]);
-    }
-    let ms = Duration::from_millis;
-    for (options, code, min_wait) in [
-        ("--no-wait", 75, ms(0)),
-        ("--wait 0", 75, ms(0)),
-        ("--wait 700ms", 75, ms(400)),
-        ("-n -E 7", 7, ms(0)),
-        ("-n -E 0", 0, ms(0)),
-    ] {
-        let requests = || ["set", "eval", "evalsha"].map(|name| servers[0].calls(name)).iter().sum::<u64>();
-        let before = requests();
-        let ended = CommandLine::new(&servers, &format!("run {options} x")).script("echo ran").finish();
+    let cases = [
+        ("--no-wait", 75),
+        ("--wait 0", 75),
+        ("--wait 700ms --retry-delay 200ms", 75),
+        ("-n -E 7", 7),
+        ("-n -E 0", 0),
+        ("--quiet --no-wait", 75),
+    ];
+    in_parallel(cases, |(options, code)| {
+        let servers = Server::start_some(3);
+        for server in &servers {
+            server.command::<()>(&["PSETEX", "x", "600000", OTHER_TOKEN]);
+        }
+        // The long TTL gives a long node timeout, so a busy machine causes no retry.
+        let line = CommandLine::new(&servers, &format!("run --ttl 10m {options} x"));
+        let ended = line.script("echo ran").finish();
         assert_eq!((ended.code, ended.out.as_str()), (code, ""), "{options}");
-        assert!(ended.err.contains(r#""x" is held by another client"#), "{}", ended.err);
-        assert!(ended.took >= min_wait, "{options}: {:?}", ended.took);
-        // Retrying for the 5 s that an outage gets would take 50 attempts.
-        assert!(requests() - before < 40, "{options}: {}", requests() - before);
-    }
-    let ended = CommandLine::new(&servers, "run --quiet --no-wait x").script("echo ran").finish();
-    assert_eq!((ended.code, ended.err.as_str()), (75, ""));
-    assert!(everywhere(&servers, "x", Some(OTHER_TOKEN)));
+        if options.contains("--quiet") {
+            assert_eq!(ended.err, "");
+        } else {
+            assert!(ended.err.contains(r#""x" is held by another client"#), "{}", ended.err);
+        }
+        let attempts = servers.iter().map(|server| server.calls("set")).max().unwrap();
+        if options.contains("700ms") {
+            assert!(ended.took >= Duration::from_millis(400), "{:?}", ended.took);
+            // The shortest delay between two attempts is 100 ms, so the wait has room for about eight.
+            assert!(attempts <= 10, "{attempts} attempts");
+        } else {
+            assert_eq!(attempts, 1, "{options}");
+        }
+        assert!(everywhere(&servers, "x", Some(OTHER_TOKEN)));
+    });
 }
 
 /// Servers may stall briefly just when cron starts a job, for example while they save their data or during a

@@ -137,36 +137,32 @@ async fn acquire(node: &dyn LockBackend, timeout: Duration) -> Result<Vote, Back
     requests::acquire(node, "a", timeout).await.map_err(|error| error.kind())
 }
 
-/// Sends requests, `period` apart, until `end` has passed and at least `MIN_REQUESTS` have been sent.
-/// Asserts that they fail with the `expected` kind without waiting for a reconnection, and returns their
-/// number.
+/// Sends requests, `period` apart, and asserts that they fail with the `expected` kind. Returns their number.
+///
+/// The function continues until `end` has passed, the node has reconnected twice, and several requests have
+/// reused a connection. A node that closed its connection after every error would never reuse one, and each
+/// request would wait for the reconnection backoff.
 async fn send_failing_requests(
     node: &dyn LockBackend,
+    server: &Fake,
     period: Duration,
     end: Instant,
     expected: BackendErrorKind,
 ) -> usize {
-    let mut latencies = Vec::new();
-    while Instant::now() < end || latencies.len() < MIN_REQUESTS {
-        let start = Instant::now();
+    let mut requests = 0;
+    loop {
         assert_eq!(acquire(node, SOON).await, Err(expected));
-        latencies.push(start.elapsed());
+        requests += 1;
+        let connections = server.connections();
+        if Instant::now() >= end && connections >= 3 && requests >= connections + 3 {
+            return requests;
+        }
+        assert!(Instant::now() < end + 6 * SOON, "{connections} connections for {requests} requests");
         tokio::time::sleep(period).await;
     }
-    // Check the median latency. A busy machine delays only some requests, whereas waiting for the
-    // reconnection backoff would delay all of them.
-    latencies.sort();
-    assert!(
-        latencies[latencies.len() / 2] < RETRY_INTERVAL,
-        "most requests waited for a connection: {latencies:?}"
-    );
-    latencies.len()
 }
 
-/// Enough requests for a meaningful median and for several reconnections.
-const MIN_REQUESTS: usize = 12;
-
-/// The reconnects must not delay any request.
+/// No request may have to wait for the reconnection backoff.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reconnects_are_rate_limited_when_the_server_keeps_replying_with_errors() {
     let start = Instant::now();
@@ -184,7 +180,8 @@ async fn reconnects_are_rate_limited_when_the_server_keeps_replying_with_errors(
                         _ => Reply::usual(command),
                     });
                     let requests_sent =
-                        send_failing_requests(&*adapter.open(&server.url()), period, end, kind).await;
+                        send_failing_requests(&*adapter.open(&server.url()), &server, period, end, kind)
+                            .await;
                     (adapter, line, requests_sent, server.connections())
                 }));
             }
@@ -195,7 +192,7 @@ async fn reconnects_are_rate_limited_when_the_server_keeps_replying_with_errors(
         // The backoff allows a few quick reconnections at first and after a stall, and then two per second.
         let limit = 4 * start.elapsed().as_secs() as usize;
         assert!(
-            (3..=limit).contains(&connections),
+            connections <= limit,
             "{adapter:?}, {line}: {connections} connections for {requests_sent} requests"
         );
     }

@@ -6,6 +6,8 @@
 use std::{
     assert_matches,
     future::IntoFuture,
+    pin::pin,
+    task::Poll,
     time::{Duration, Instant},
 };
 
@@ -28,6 +30,8 @@ use crate::{
 const TTL: Duration = Duration::from_mins(1);
 const SOON: Duration = Duration::from_secs(10);
 const QUICK: Duration = Duration::from_secs(5);
+/// The timeout for requests to a primary that is dead or paused.
+const TIMEOUT: Duration = Duration::from_secs(1);
 const TOKEN: &str = "00112233445566778899aabbccddeeff";
 
 fn open(cluster: &Cluster) -> RedisBackend {
@@ -50,6 +54,20 @@ async fn acquire(
 async fn release(node: &RedisBackend, resource: &str) -> Result<ReleaseReply, BackendError> {
     let token: Token = TOKEN.parse().unwrap();
     node.release(Release::new(&resource.into(), &token, SOON)).await.map(|answer| answer.reply)
+}
+
+/// Awaits a `request` whose timeout is `TIMEOUT`, and panics if the request outlasts that timeout.
+///
+/// The first poll starts the request's timer, so that timer fires before this function's timer, however busy
+/// the machine is.
+async fn ends_by_its_timeout<T>(request: impl IntoFuture<Output = T>) -> T {
+    let mut request = pin!(request.into_future());
+    match poll_once(&mut request).await {
+        Poll::Ready(result) => result,
+        Poll::Pending => {
+            tokio::time::timeout(TIMEOUT * 3 / 2, request).await.expect("the request outlasted its timeout")
+        }
+    }
 }
 
 /// Returns a key whose slot belongs to `cluster.servers[position]`.
@@ -196,9 +214,7 @@ async fn killed_primary_fails_only_its_own_slots_until_it_restarts() {
     cluster.servers[1].kill();
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(4) {
-        let sent = Instant::now();
-        let failed = acquire(&node, &*keys[1], Duration::from_secs(1)).await.unwrap_err();
-        assert!(sent.elapsed() < 3 * SOON, "{:?}", sent.elapsed());
+        let failed = ends_by_its_timeout(acquire(&node, &*keys[1], TIMEOUT)).await.unwrap_err();
         let may_heal = matches!(failed.kind(), BackendErrorKind::Indeterminate | BackendErrorKind::Transient);
         assert!(may_heal, "{failed}");
         for key in [&keys[0], &keys[2]] {
@@ -244,10 +260,8 @@ async fn cluster_outage_fails_requests_promptly_and_the_node_recovers() {
     }
     for node in [&used, &unused] {
         for _ in 0..5 {
-            let sent = Instant::now();
-            let down = acquire(node, "a", Duration::from_secs(1)).await.unwrap_err();
+            let down = ends_by_its_timeout(acquire(node, "a", TIMEOUT)).await.unwrap_err();
             assert_eq!(down.kind(), BackendErrorKind::Indeterminate, "{down}");
-            assert!(sent.elapsed() < 3 * SOON, "{:?}", sent.elapsed());
         }
     }
     for server in &mut cluster.servers {
@@ -268,16 +282,14 @@ async fn paused_primary_delays_only_its_own_slots_and_leaves_no_stale_keys() {
     let keys = [key_on(&cluster, 0), key_on(&cluster, 1), key_on(&cluster, 2)];
     let node = open(&cluster);
     let redlock =
-        Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(QUICK / 5).build().unwrap();
+        Redlock::builder(TokioRuntime::current()).node(node.clone()).node_timeout(TIMEOUT).build().unwrap();
     for key in &keys {
         redlock.lock(&**key, TTL).await.unwrap().unlock().await.unwrap();
     }
     cluster.servers[1].pause();
     for _ in 0..5 {
-        let start = Instant::now();
-        let failed = redlock.try_lock(&*keys[1], TTL).await.unwrap_err();
+        let failed = ends_by_its_timeout(redlock.try_lock(&*keys[1], TTL)).await.unwrap_err();
         assert_matches!(failed, Error::NoQuorum(_));
-        assert!(start.elapsed() < 3 * SOON, "the call hung for {:?}", start.elapsed());
         for key in [&keys[0], &keys[2]] {
             redlock.try_lock(&**key, TTL).await.unwrap().unlock().await.unwrap();
         }

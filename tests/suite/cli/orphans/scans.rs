@@ -9,7 +9,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use super::run::Run;
+use super::run::{Run, WAITING};
 use crate::cli::process::{in_parallel, soon};
 
 /// Idle processes that do not belong to any job. They are killed and reaped on drop.
@@ -121,6 +121,40 @@ fn wait_holds_the_lock_if_a_known_orphan_starts_another_and_exits() {
     });
 }
 
+/// Starts a run whose `LATE_WORKERS` begin during the wait, and returns once they are running.
+///
+/// On a busy machine, the run may reach `--at-most` first. This function then tries again with a longer
+/// value for `LIMIT` in `options`.
+fn start_with_late_workers(options: &str) -> Run {
+    // The known orphan ignores SIGTERM, so it still runs when the other workers must be signalled.
+    let script = "(trap '' TERM; exec ./worker known) & started known
+        (started go; other_group TERM; other_session TERM) &";
+    for limit in ["3s", "9s", "18s"] {
+        let options = format!("--orphans wait --verbose --ttl 6s {}", options.replace("LIMIT", limit));
+        let mut run = Run::start(&options, script);
+        let is_stopping = |run: &Run| run.process.err().contains("stopping the command");
+        let has_started = |run: &Run, worker| run.process.read(worker).ends_with('\n');
+        assert!(soon(|| run.process.err().contains(WAITING) || is_stopping(&run)), "{}", run.process.err());
+        let_script_continue(&run);
+        let are_running = || LATE_WORKERS.iter().all(|worker| has_started(&run, worker));
+        assert!(soon(|| are_running() || is_stopping(&run)), "{}", run.process.err());
+        if !is_stopping(&run) {
+            return run;
+        }
+        // A worker runs until its file is removed.
+        assert!(soon(|| {
+            for worker in ["known"].iter().chain(&LATE_WORKERS) {
+                let _ = fs::remove_file(run.process.path(worker));
+            }
+            run.process.has_ended()
+        }));
+        run.assert_exits_with(124);
+    }
+    panic!("the workers did not start within the time limit");
+}
+
+const LATE_WORKERS: [&str; 2] = ["other_group", "other_session"];
+
 #[test]
 fn stopping_the_job_reaches_groups_that_started_during_the_wait() {
     let request_stop: fn(&Run) = |run| run.process.signal(Signal::TERM);
@@ -128,27 +162,19 @@ fn stopping_the_job_reaches_groups_that_started_during_the_wait() {
     // `terminate_at_time_limit` instead of `Supervisor::stop`.
     let cases = [
         ("", request_stop, 143),
-        ("--at-most 3s", |_| {}, 124),
-        ("--at-most 3s --kill-after 1m", |_| {}, 124),
+        ("--at-most LIMIT", |_| {}, 124),
+        ("--at-most LIMIT --kill-after 1m", |_| {}, 124),
         ("", |run| run.servers[0].command(&["DEL", "x"]), 79),
     ];
-    // The known orphan ignores SIGTERM, so it still runs when the other workers must be signalled.
-    let script = "(trap '' TERM; exec ./worker known) & started known
-        (started go; other_group TERM; other_session TERM) &";
-    let late_workers = ["other_group", "other_session"];
     in_parallel(cases, |(options, stop, code)| {
-        let mut run = Run::start_waiting(&format!("--ttl 6s {options}"), script);
-        let_script_continue(&run);
-        for worker in late_workers {
-            run.process.wait_for(worker);
-        }
+        let mut run = start_with_late_workers(options);
         stop(&run);
-        for worker in late_workers {
+        for worker in LATE_WORKERS {
             run.process.wait_for(&format!("{worker}.signals"));
             fs::remove_file(run.process.path(worker)).unwrap();
         }
         fs::remove_file(run.process.path("known")).unwrap();
         let messages = run.assert_exits_with(code);
-        assert_eq!(late_workers.map(|worker| run.signals_of(worker)), ["TERM\n"; 2], "{options}: {messages}");
+        assert_eq!(LATE_WORKERS.map(|worker| run.signals_of(worker)), ["TERM\n"; 2], "{options}: {messages}");
     });
 }
