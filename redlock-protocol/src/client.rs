@@ -91,14 +91,15 @@ pub trait ClientConnection: Clone + Send + Sync + 'static {
         false
     }
 
-    /// Connects to the same server without a Sentinel lookup, which could delay a reconnection. If this
+    /// Connects to the same server directly, because a Sentinel lookup could delay a reconnection. If this
     /// method returns `None`, the node uses its [`Connect`].
     #[doc(hidden)] // Only redis-rs needs it, because its connections share one Sentinel client.
     fn reopen(&self) -> Option<BoxFuture<Result<Self, BackendError>>> {
         None
     }
 
-    /// Closes the connection, even if a cancelled command still waits for its reply.
+    /// Closes the connection, even if a cancelled command still waits for its reply. The default does
+    /// nothing.
     #[doc(hidden)] // Only fred needs it, because its cancelled commands keep their connection open.
     fn abort(&self) {}
 

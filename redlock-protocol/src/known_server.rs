@@ -125,7 +125,8 @@ impl KnownServer {
         self.known().report.as_ref().is_some_and(predicate)
     }
 
-    /// Counts a release. Returns the server's native command if it is to be tried or used.
+    /// Counts a release. Returns the server's native command if this release starts the trial or is
+    /// native.
     pub(crate) fn next_release(&self) -> Option<(Removal, Next)> {
         let known = &mut *self.known();
         Some((known.report.as_ref()?.removal?, known.trial.next()?))

@@ -5,8 +5,9 @@
 //! in the background and over a separate connection, with a value that removes no key. Its result applies to
 //! one connection for lock requests, because the next connection may lead elsewhere.
 //!
-//! The trial can mislead if the address has moved from such a proxy to a server while that connection stays
-//! open. The proxy then closes the connection once, and the releases in flight are unconfirmed.
+//! The trial can mislead if the node's address now leads to a server, but the connection for lock requests
+//! still leads to such a proxy. The first native release then makes the proxy disconnect, so the releases in
+//! flight are unconfirmed.
 
 use std::{mem::DropGuard, pin::pin, time::Duration};
 

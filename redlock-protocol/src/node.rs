@@ -182,7 +182,7 @@ impl<C: ClientConnection> LockBackend for Node<C> {
         if self.dialect.uses_scripts() {
             call.ensure_open(request.resources)?;
         }
-        // Only the script's path enforces a timeout, or gets the facts that a resent release needs.
+        // A native release cannot enforce a timeout, and cannot get the facts that a resent release needs.
         if self.dialect.may_be_native(request.resources, request.shared)
             && request.caller_enforces_timeout
             && !request.is_resent

@@ -14,7 +14,7 @@ pub(crate) enum Trial {
     Denied,
 }
 
-/// Whether a release starts the trial or is sent natively.
+/// The two cases in which a release does not simply send the script.
 pub(crate) enum Next {
     /// The release starts the trial, which reports its success through this sender.
     Trial(Sender<()>),

@@ -222,7 +222,8 @@ async fn dropped_manager_leaves_no_task_of_its_trial(#[values(RedisRs, Fred)] ad
     lock_and_unlock(&redlock, SCRIPTED).await;
     assert!(eventually(SOON, || trials.load(Relaxed) == 1).await);
     drop(redlock);
-    // The tasks share this thread, so each yield lets them take a step, and no timeout can end them first.
+    // The tasks share this thread, so each yield lets them take a step. Waiting instead would let the trial's
+    // timeout end them.
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
