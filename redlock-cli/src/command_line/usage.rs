@@ -72,7 +72,7 @@ fn suggest_wait_option(error: &clap::Error, line: &[OsString]) -> Option<String>
 /// `redlock run job kubectl exec pod -- rm data`, so the message shows a correction for each meaning.
 pub(crate) fn explain_several_names(definitions: &Command, line: &[OsString]) -> String {
     let words = line.get(2..).unwrap_or_default();
-    let (one_name, all_names) = match Start::of(definitions, words).filter(|_| !may_have_password(words)) {
+    let (one_name, all_names) = match Start::of(definitions, words).filter(|start| !start.may_show_password) {
         Some(start) => (start.with_double_dash(), start.with_all_option()),
         None => (GENERIC_LINE.to_owned(), "redlock run --all [OPTIONS] RESOURCE... -- COMMAND".to_owned()),
     };
@@ -113,16 +113,12 @@ fn suggest_double_dash(definitions: &Command, line: &[OsString]) -> Option<Strin
     let corrected = if start.shown.split(' ').any(|word| word == "--all" || word == "--any") {
         // The line does not show where the names end.
         "redlock run [OPTIONS] RESOURCE... -- COMMAND".to_owned()
-    } else if may_have_password(words) {
+    } else if start.may_show_password {
         GENERIC_LINE.to_owned()
     } else {
         start.with_double_dash()
     };
     Some(format!("{intro}{corrected}"))
-}
-
-fn may_have_password(words: &[OsString]) -> bool {
-    words.iter().any(|word| passwords::may_be_in(&word.to_string_lossy()))
 }
 
 /// The correction that is shown if the user's own line may contain a password.
@@ -137,6 +133,7 @@ struct Start<'a> {
     shown: String,
     second_value: Option<&'a OsString>,
     rest: &'a [OsString],
+    may_show_password: bool,
 }
 
 impl<'a> Start<'a> {
@@ -159,7 +156,11 @@ impl<'a> Start<'a> {
                 }
             }
         }
-        has_resource.then(|| Self { shown: shown.join(" "), second_value, rest: rest.as_slice() })
+        let (start, rest) = words.split_at(words.len() - rest.len());
+        // Corrections omit `rest`, but an `@` in it may end a password that begins in `start`.
+        let may_show_password = start.iter().any(|word| passwords::may_be_in(&word.to_string_lossy()))
+            || rest.iter().any(|word| word.to_string_lossy().contains('@'));
+        has_resource.then(|| Self { shown: shown.join(" "), second_value, rest, may_show_password })
     }
 
     /// Returns the command line in which the second value is the program.
