@@ -66,6 +66,11 @@ fn busy(plan: &Plan, servers: usize, label: &str) -> Vec<Line> {
             "",
             ratio(&managed, &ours, Sample::per_second),
         ),
+        Line::new(
+            format!("{label} with fred: throughput, relative to redis-rs"),
+            "",
+            ratio(&fred, &ours, Sample::per_second),
+        ),
         to_rslock("throughput", Sample::per_second),
         to_rslock("latency (p99) of lock and unlock", Sample::p99),
     ]

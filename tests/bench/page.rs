@@ -28,11 +28,11 @@ pub(super) fn render(page: &str, mut results: Results) -> String {
 const SHOWN: &[&str] = &[
     "one task: latency (p50) of lock and unlock",
     "64 tasks: throughput, relative to hand-written requests",
-    "64 tasks with fred: throughput, relative to hand-written requests",
+    "64 tasks with fred: throughput, relative to redis-rs",
     "64 tasks: throughput, relative to rslock",
     "64 tasks over a caller's connection: throughput, relative to opening the URL",
     "one server, 64 tasks: throughput, relative to hand-written requests",
-    "one server, 64 tasks with fred: throughput, relative to hand-written requests",
+    "one server, 64 tasks with fred: throughput, relative to redis-rs",
     "one server, 64 tasks: throughput, relative to rslock",
     "one server, 64 tasks over a caller's connection: throughput, relative to opening the URL",
     "64 tasks, one of three servers frozen (SIGSTOP): throughput, relative to hand-written requests \
