@@ -12,6 +12,8 @@ use redlock_tests::{
 };
 use rstest::rstest;
 
+use crate::servers::native_release::pass_trial;
+
 /// A TTL that is long enough that no key expires during a test. The default node timeout is 5% of the TTL, so
 /// requests do not time out either.
 const TTL: Duration = Duration::from_mins(1);
@@ -102,13 +104,13 @@ impl Recording {
         // Connect before recording, so that the commands that set up a connection are not recorded.
         redlock.lock("warm up", TTL).await.expect("healthy nodes").forget();
         assert!(eventually(SOON, || servers.iter().all(|server| server.get("warm up").is_some())).await);
-        // Release some locks as well, so that the servers have the release script cached, and the nodes are
-        // ready to release natively.
-        for _ in 0..4 {
-            let lock = redlock.lock("released", TTL).await.expect("healthy nodes");
-            assert!(eventually(SOON, || servers.iter().all(|server| server.get("released").is_some())).await);
-            confirmed(lock.unlock().await).expect("healthy nodes");
-            assert!(eventually(SOON, || everywhere(servers, "released", None)).await);
+        // Release a lock as well, so that every server has the release script cached.
+        let lock = redlock.lock("released", TTL).await.expect("healthy nodes");
+        assert!(eventually(SOON, || servers.iter().all(|server| server.get("released").is_some())).await);
+        confirmed(lock.unlock().await).expect("healthy nodes");
+        assert!(eventually(SOON, || everywhere(servers, "released", None)).await);
+        for server in servers {
+            pass_trial(redlock, server).await;
         }
         redlock.idle().await;
         let monitors = servers.iter().map(Server::monitor).collect();
