@@ -2,7 +2,7 @@
 //! named `locker` on real servers and verify that the listed permissions are sufficient, that each of them is
 //! necessary, and that a missing permission is reported with the server's error message.
 
-use std::{assert_matches, time::Duration};
+use std::{assert_matches, collections::HashMap, time::Duration};
 
 use redlock_redis_rs::{
     BackendErrorKind, Error, KeyState, LockBackend, RedisBackend, Redlock, Resources, Token, TokioRuntime,
@@ -277,7 +277,11 @@ async fn documented_permissions_on_a_sentinel_are_minimal(#[case] adapter: Adapt
     allow(sentinel, &rules);
     sentinel.command::<()>(&["ACL", "LOG", "RESET"]);
     drop(lock().await.unwrap());
-    assert_eq!(sentinel.command::<Vec<redis::Value>>(&["ACL", "LOG"]), []);
+    // redis-rs sends `CLIENT SETINFO` to a Sentinel, and ignores a denial. Redis 6.2 logs it as `client`.
+    let harmless: &[&str] = if adapter == Adapter::RedisRs { &["client|setinfo", "client"] } else { &[] };
+    for entry in sentinel.command::<Vec<HashMap<String, String>>>(&["ACL", "LOG"]) {
+        assert!(harmless.contains(&entry["object"].as_str()), "{entry:?}");
+    }
     let mut connection = Client::open(url(sentinel)).unwrap().get_connection().unwrap();
     let removal = redis::cmd("SENTINEL").arg(&["REMOVE", MASTER]).exec(&mut connection);
     assert_eq!(removal.unwrap_err().code(), Some("NOPERM"));
