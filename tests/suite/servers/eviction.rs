@@ -125,8 +125,14 @@ async fn first_attempt_after_a_pause_notices_eviction_on_a_server_a_cluster_or_a
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(scripts(), before_the_pause, "an idle lock manager must send nothing");
     for (kind, redlock) in connected.iter().chain(&all_kinds(&server, &cluster).await).enumerate() {
-        // On a Cluster and on a caller's connection, concurrent calls wait for the same probe.
-        let calls = (0..if kind % 6 < 2 { 1 } else { 20 }).map(|call| format!("{kind} {call}"));
+        // On a Cluster and on a caller's connection, up to 16 concurrent calls ask for the server's report.
+        // Further calls may use the cached report, and wait for a shared probe only if nothing is cached.
+        let calls = match kind {
+            0 | 1 | 6 | 7 => 1,
+            2..6 => 16,
+            _ => 20,
+        };
+        let calls = (0..calls).map(|call| format!("{kind} {call}"));
         for result in join_all(calls.map(|name| redlock.try_lock(name, TTL).into_future())).await {
             let error = result.unwrap_err();
             assert!(
