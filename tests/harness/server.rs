@@ -393,7 +393,7 @@ impl Server {
 
     fn wait_until_ready(&mut self) {
         let start = Instant::now();
-        while start.elapsed() < START_TIMEOUT && !self.process.as_mut().is_none_or(Process::has_ended) {
+        while start.elapsed() < WAIT_TIMEOUT && !self.process.as_mut().is_none_or(Process::has_ended) {
             let answer: RedisResult<String> = self.try_command(&["INFO"]);
             // A reply alone does not prove that our server is ready. The server may still be loading its
             // data, or the reply may come from another process on the same port, so check the PID too.
@@ -472,7 +472,6 @@ fn build_command(command: &[&str]) -> Cmd {
 
 const LOG_FILE: &str = "log";
 const CONFIG_FILE: &str = "server.conf";
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit of [`wait_until`]. It allows for a Sentinel that suspends its work for 30 s after a stall.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
