@@ -473,5 +473,6 @@ fn build_command(command: &[&str]) -> Cmd {
 const LOG_FILE: &str = "log";
 const CONFIG_FILE: &str = "server.conf";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limit of [`wait_until`]. It allows for a Sentinel that suspends its work for 30 s after a stall.
+/// The time limit of [`wait_until`] and of a server's start. It allows for a Sentinel that suspends its work
+/// for 30 s after a stall, and for a busy server that loads a long append-only file.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);

@@ -125,8 +125,9 @@ async fn first_attempt_after_a_pause_notices_eviction_on_a_server_a_cluster_or_a
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert_eq!(scripts(), before_the_pause, "an idle lock manager must send nothing");
     for (kind, redlock) in connected.iter().chain(&all_kinds(&server, &cluster).await).enumerate() {
-        // On a Cluster and on a caller's connection, up to 16 concurrent calls ask for the server's report.
-        // Further calls may use the cached report, and wait for a shared probe only if nothing is cached.
+        // On a Cluster and on a caller's connection, only 16 concurrent calls ask for a new report. Further
+        // calls may use a stale report, so managers 2 to 5 make 16 calls. Managers 8 to 11 have no cached
+        // report, so their further calls wait for a shared probe.
         let calls = match kind {
             0 | 1 | 6 | 7 => 1,
             2..6 => 16,
