@@ -53,7 +53,7 @@ fn user_without_info_is_rejected_unless_unknown_uptimes_vote() {
 /// Runs a job on three servers, and returns its warning about a minority. Server 0 evicts keys, and replies
 /// before or after the quorum. If `kills_server` is set, server 1 then dies.
 ///
-/// A pause controls the order of the replies. The run is repeated if the paused server times out.
+/// A pause controls the order of the replies. The run is repeated if a running server times out.
 fn warning_with_an_evicting_server(replies_late: bool, kills_server: bool) -> String {
     let mut messages = String::new();
     let has_run_without_timeout = soon(|| {
@@ -73,7 +73,9 @@ fn warning_with_an_evicting_server(replies_late: bool, kills_server: bool) -> St
             wait_for("extend: no usable reply");
         }
         messages = process.finish_job();
-        !messages.contains("no answer")
+        // A request to the killed server can time out while it waits for the next connection attempt.
+        let is_about_killed_server = |line: &str| kills_server && line.contains(&servers[1].address());
+        messages.lines().filter(|line| line.contains("no answer")).all(is_about_killed_server)
     });
     let warning = messages.lines().find(|line| line.contains("a minority of the servers is failing"));
     warning.filter(|_| has_run_without_timeout).unwrap_or_else(|| panic!("{messages}")).to_owned()
@@ -88,7 +90,7 @@ fn run_warns_about_an_evicting_minority(#[values(false, true)] replies_late: boo
 #[test]
 fn evicting_server_that_replies_late_does_not_hide_a_dead_server() {
     let warning = warning_with_an_evicting_server(true, true);
-    assert!(warning.contains("connection failed"), "{warning}");
+    assert!(warning.contains("no usable reply") && !warning.contains("evict"), "{warning}");
 }
 
 #[test]
