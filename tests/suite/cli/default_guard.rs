@@ -53,7 +53,7 @@ fn user_without_info_is_rejected_unless_unknown_uptimes_vote() {
 /// Runs a job on three servers, and returns its warning about a minority. Server 0 evicts keys, and replies
 /// before or after the quorum. If `kills_server` is set, server 1 then dies.
 ///
-/// A pause controls the order of the replies. The run is repeated if a running server times out.
+/// A pause controls the order of the replies. The run is repeated if any server except the killed one times out.
 fn warning_with_an_evicting_server(replies_late: bool, kills_server: bool) -> String {
     let mut messages = String::new();
     let has_run_without_timeout = soon(|| {
@@ -73,7 +73,7 @@ fn warning_with_an_evicting_server(replies_late: bool, kills_server: bool) -> St
             wait_for("extend: no usable reply");
         }
         messages = process.finish_job();
-        // A request to the killed server can time out while it waits for the next connection attempt.
+        // A request to the killed server can time out before the client tries to reconnect.
         let is_about_killed_server = |line: &str| kills_server && line.contains(&servers[1].address());
         messages.lines().filter(|line| line.contains("no answer")).all(is_about_killed_server)
     });
