@@ -53,7 +53,8 @@ fn user_without_info_is_rejected_unless_unknown_uptimes_vote() {
 /// Runs a job on three servers, and returns its warning about a minority. Server 0 evicts keys, and replies
 /// before or after the quorum. If `kills_server` is set, server 1 then dies.
 ///
-/// A pause controls the order of the replies. The run is repeated if any server except the killed one times out.
+/// A pause controls the order of the replies. The run is repeated if any server except the
+/// killed one times out.
 fn warning_with_an_evicting_server(replies_late: bool, kills_server: bool) -> String {
     let mut messages = String::new();
     let has_run_without_timeout = soon(|| {
