@@ -145,12 +145,13 @@ async fn acquire_once(node: &dyn LockBackend) -> Result<AcquireReply, BackendErr
 }
 
 /// Sends an acquire request, and retries if it times out. A request waits only 2 s for the TLS handshake,
-/// which can take longer on a busy machine.
+/// and redis-rs's Sentinel client waits only 1 s. The handshake can take longer on a busy machine.
 async fn acquire(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
     let start = Instant::now();
+    let is_timeout = |message: &str| message.contains("no answer within") || message.contains("timed out");
     loop {
         match acquire_once(node).await {
-            Err(error) if error.message().contains("no answer within") && start.elapsed() < TTL => {}
+            Err(error) if is_timeout(&error.to_string()) && start.elapsed() < TTL => {}
             answer => return answer,
         }
     }
