@@ -312,8 +312,10 @@ impl Holding<'_> {
         if lease.remaining() > MIN_VALIDITY_TO_WRITE {
             self.history.log(self.hold, Event::Writing { read })?;
             record::write(&self.config.folder, self.resource, self.config.number, read + 1)?;
-            let was_valid = lease.is_valid();
-            self.history.log(self.hold, Event::Wrote { was_valid })?;
+            // Take the timestamp before checking the lease. Otherwise, a stall between the two could make a
+            // valid write appear to follow the next holder's write.
+            let at = now();
+            self.history.log_at(at, self.hold, Event::Wrote { was_valid: lease.is_valid() })?;
         } else {
             self.history.log(self.hold, Event::Kept)?;
         }
