@@ -196,7 +196,8 @@ fn check_exclusion(verdict: &mut Verdict, resource: usize, holds: &mut [Hold]) {
 /// comes from the last write.
 ///
 /// A late write (which finished after its lock expired) can overwrite the updates of newer holders. The check
-/// therefore skips writes that were concurrent with a late write, and the next write after it.
+/// therefore skips each late write, the writes that overlap it, and the next completed write (or the final
+/// value, if no write follows).
 fn check_updates(verdict: &mut Verdict, resource: usize, holds: &mut [Hold], record: u64) {
     holds.sort_by_key(|hold| hold.write.map(|write| write.at));
     let late = |hold: &Hold| hold.write.filter(|write| write.was_valid == Some(false));
@@ -205,9 +206,11 @@ fn check_updates(verdict: &mut Verdict, resource: usize, holds: &mut [Hold], rec
     // while writing. `unsure` is set when a late write makes the value unpredictable.
     let (mut expected, mut unsure) = (vec![0], false);
     for hold in holds.iter() {
-        let Some(Write { at, read, was_valid, .. }) = hold.write else { continue };
+        let Some(Write { began, at, read, was_valid }) = hold.write else { continue };
         let read_is_expected = expected.contains(&read);
-        unsure |= late.iter().any(|late| late.began <= at && at <= late.at);
+        // A late write overlaps itself, so `overlaps_late_write` is true for it too.
+        let overlaps_late_write = late.iter().any(|late| late.began <= at && began <= late.at);
+        unsure |= overlaps_late_write;
         match was_valid {
             Some(true) => verdict.writes += 1,
             Some(false) => verdict.late += 1,
@@ -222,7 +225,7 @@ fn check_updates(verdict: &mut Verdict, resource: usize, holds: &mut [Hold], rec
             Some(_) => expected = vec![read + 1],
             None => expected.push(read + 1),
         }
-        unsure = was_valid == Some(false) || (was_valid.is_none() && unsure);
+        unsure = overlaps_late_write || (was_valid.is_none() && unsure);
     }
     if !expected.contains(&record) && !unsure {
         let expected = expected[0];
@@ -343,6 +346,21 @@ mod tests {
     fn write_after_the_lock_expired_does_not_hide_an_earlier_lost_update() {
         let holds = [hold(1, 0, 100, 50, 40, 0), hold(2, 51, 99, 90, 60, 0), hold(3, 100, 110, 300, 290, 1)];
         assert_eq!(checked(&holds, 2).violations.len(), 1);
+    }
+
+    #[test]
+    fn late_write_may_overwrite_a_concurrent_write_that_ends_after_it() {
+        // Hold 1 writes from 40 ms to 390 ms, and hold 3 writes from 380 ms to 400 ms.
+        let (mut late, mut concurrent) = (hold(1, 0, 100, 395, 390, 0), hold(3, 370, 470, 405, 400, 1));
+        (late[1].at, concurrent[1].at) = (ms(40), ms(380));
+        let mut holds = vec![late, hold(2, 110, 200, 190, 120, 0), concurrent];
+        assert_eq!(checked(&holds, 1).violations, []);
+        holds.push(hold(4, 410, 500, 490, 420, 1));
+        assert_eq!(checked(&holds, 2).violations, []);
+        // After hold 4 has written, the record's value is known again.
+        holds.push(hold(5, 510, 600, 590, 520, 1));
+        let lost = Violation::LostUpdate { resource: 0, hold: 5, read: 1, expected: 2 };
+        assert_eq!(checked(&holds, 2).violations, [lost]);
     }
 
     #[test]
