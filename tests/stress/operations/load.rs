@@ -16,7 +16,8 @@ use std::{
 use rand::{RngExt, SeedableRng, rngs::ChaCha8Rng};
 use redlock_core::{Error, Lock, Redlock, TokioRuntime};
 use tokio::{
-    task::{JoinSet, LocalSet},
+    runtime::Builder,
+    task::JoinSet,
     time::{sleep, timeout},
 };
 
@@ -74,15 +75,18 @@ struct Progress {
 }
 
 impl Load {
-    /// Starts the clients on a new thread.
+    /// Starts the clients on a new runtime.
     pub(super) fn start(clients: Vec<Client>, seed: u64, folder: &Path) -> io::Result<Self> {
         (0..RESOURCES).try_for_each(|resource| record::create(folder, resource))?;
         let state = State { progress: vec![Default::default(); clients.len()], ..State::default() };
         let shared = Arc::new(Shared { clients, seed, folder: folder.to_owned(), state: Mutex::new(state) });
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        // Use several threads, because on a busy machine a single thread gets so little CPU time that
+        // reconnecting times out.
+        let runtime =
+            Builder::new_multi_thread().worker_threads(shared.clients.len()).enable_all().build()?;
         let thread = thread::spawn({
             let shared = shared.clone();
-            move || LocalSet::new().block_on(&runtime, shared.run_clients())
+            move || runtime.block_on(shared.run_clients())
         });
         Ok(Self { shared, thread })
     }
@@ -141,7 +145,6 @@ impl Load {
     }
 }
 
-#[allow(clippy::future_not_send, reason = "all clients run on one thread")]
 impl Shared {
     /// Acquires the locks that stay held, runs all tasks until the run ends, and releases those locks.
     async fn run_clients(self: Arc<Self>) -> io::Result<()> {
@@ -155,10 +158,10 @@ impl Shared {
         for (position, client) in self.clients.iter().enumerate() {
             let redlock = manager(client).await?;
             for number in position * WORKERS_PER_CLIENT..(position + 1) * WORKERS_PER_CLIENT {
-                tasks.spawn_local(self.clone().work(position, number, redlock.clone()));
+                tasks.spawn(self.clone().work(position, number, redlock.clone()));
             }
             for resource in 0..RESOURCES {
-                tasks.spawn_local(self.clone().canary(position, resource, redlock.clone()));
+                tasks.spawn(self.clone().canary(position, resource, redlock.clone()));
             }
         }
         tasks.join_all().await.into_iter().collect::<io::Result<()>>()?;
@@ -273,7 +276,7 @@ async fn manager(client: &Client) -> io::Result<Redlock> {
 }
 
 /// Writes a key in the slot of `resource` over a new connection to `primary`, and describes the result. If
-/// the write succeeds quickly, a client that does not recover is faulty or its thread is starved.
+/// the write succeeds quickly, a client that does not recover is faulty or short of CPU time.
 fn describe_plain_write(primary: &Server, resource: usize) -> String {
     let (key, start) = (format!("{{{}}}:plain", name_of(resource)), Instant::now());
     let outcome = match primary.try_command::<()>(&["SET", &key, ""]) {
