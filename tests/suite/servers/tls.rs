@@ -144,8 +144,9 @@ async fn acquire_once(node: &dyn LockBackend) -> Result<AcquireReply, BackendErr
     requests::acquire(node, "a", SOON).await
 }
 
-/// Sends an acquire request, and retries if it times out. A request waits only 2 s for the TLS handshake,
-/// and redis-rs's Sentinel client waits only 1 s. The handshake can take longer on a busy machine.
+/// Sends an acquire request, and retries if it times out. On a busy machine, the TLS handshake can take
+/// longer than the 2 s that a request waits for a connection. With Sentinel, it can also exceed redis-rs's
+/// connection timeout of 1 s.
 async fn acquire(node: &dyn LockBackend) -> Result<AcquireReply, BackendError> {
     let start = Instant::now();
     let is_timeout = |message: &str| message.contains("no answer within") || message.contains("timed out");
